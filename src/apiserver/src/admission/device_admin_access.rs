@@ -1,7 +1,5 @@
 //! Allows DRA admin access to devices only in namespaces that have the admin-access label.
 
-use std::collections::BTreeMap;
-
 use k8s_openapi::api::core::v1::Namespace;
 use objects::field::{Errors, Path};
 use objects::status::{Status, quote};
@@ -43,13 +41,12 @@ pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> R
 
 async fn is_allowed(review: &AdmissionContext<'_>) -> Result<bool, Status> {
     let name = review.scope.namespace;
-    let allows = |labels: &BTreeMap<String, String>| labels.get(LABEL).is_some_and(|value| value == "true");
     if let Some(entry) = review.api.watch_cache.kind("namespaces")?.get(name) {
-        return Ok(allows(&entry.projection.labels));
+        return Ok(entry.projection.labels.get(LABEL) == Some("true"));
     }
     // The namespace may be too new for the cache, so read the store.
     let stored = store::read(review.api, &keys::object("namespaces", "", name)).await?;
     let stored = stored.ok_or_else(|| Status::internal(format!("failed to lookup namespace {}", quote(name))))?;
     let namespace: Namespace = serde_json::from_slice(&stored.value).map_err(Status::internal)?;
-    Ok(allows(&namespace.metadata.labels.unwrap_or_default()))
+    Ok(namespace.metadata.labels.unwrap_or_default().get(LABEL).is_some_and(|value| value == "true"))
 }

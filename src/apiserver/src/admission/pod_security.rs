@@ -49,7 +49,7 @@ async fn policy(review: &AdmissionContext<'_>) -> Result<(NamespacePolicy, Error
             let strictest = ("pod-security.kubernetes.io/enforce".to_owned(), "restricted".to_owned());
             return Ok(NamespacePolicy::from_labels(&[strictest].into()));
         }
-        return Ok(NamespacePolicy::from_labels(&entry.projection.labels));
+        return Ok(NamespacePolicy::from_lookup(&|key| entry.projection.labels.get(key)));
     }
     // The namespace may be too new for the cache, so read the store.
     let stored = store::read(review.api, &keys::object("namespaces", "", name)).await?;

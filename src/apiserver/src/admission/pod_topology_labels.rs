@@ -12,6 +12,6 @@ const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes
 /// The topology labels of a node.
 pub(crate) fn node_labels(state: &ServerState, node: &str) -> Result<BTreeMap<String, String>, Status> {
     let Some(entry) = state.watch_cache.kind("nodes")?.get(node) else { return Ok(BTreeMap::new()) };
-    let known = LABELS.into_iter().filter_map(|name| entry.projection.labels.get_key_value(name));
-    Ok(known.map(|(name, value)| (name.clone(), value.clone())).collect())
+    let known = LABELS.into_iter().filter_map(|name| Some((name, entry.projection.labels.get(name)?)));
+    Ok(known.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }

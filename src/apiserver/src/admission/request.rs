@@ -220,7 +220,7 @@ impl<'r> AdmissionRequest<'r> {
         }
         if let Some(entry) = self.api.watch_cache.kind("namespaces")?.get(namespace) {
             // The labels of an undecryptable Namespace are unknown, so assume that it matches.
-            return Ok(entry.undecryptable || selector.matches(&entry.projection.labels));
+            return Ok(entry.undecryptable || entry.has_labels(selector));
         }
         Ok(selects(selector, &self.read_namespace(namespace).await?))
     }

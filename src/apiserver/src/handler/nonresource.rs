@@ -70,6 +70,7 @@ pub(crate) async fn dispatch(handler: &ApiHandler, call: &mut RequestContext) ->
             call.api.metrics.stored.set(stored.cast_signed());
             call.api.metrics.storage_quota_used.set(crate::verbs::storage_quota::used(&call.api).cast_signed());
             call.api.metrics.storage_quota.set(i64::try_from(call.api.config.limits.stored).unwrap_or(i64::MAX));
+            call.api.watch_cache.report_memory(&call.api.metrics.memory);
             let text = call.api.metrics.render(services(handler)).map_err(Status::internal)?;
             Ok(respond::text(StatusCode::OK, text))
         }

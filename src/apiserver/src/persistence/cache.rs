@@ -12,6 +12,7 @@ mod field_extract;
 pub(crate) mod kind;
 mod node_index;
 pub(crate) mod notify;
+pub(crate) mod packed;
 pub(crate) mod pod_refs;
 pub(crate) mod projection;
 mod recent_writes;
@@ -38,21 +39,22 @@ pub(crate) use self::{
 };
 use crate::{
     persistence::{encryption::Encryption, registry::Resource},
-    support::keys,
+    support::{keys, metrics::memory::MemoryGauges},
 };
 
 /// Maximum wait for the cache to reach a revision that the client has seen.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A real change reaches the caches within this time. If none does, the revision advanced without a change.
 const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(100);
-/// The minimum time that a change stays in the event history for resumed watches. As upstream, it is a little longer
+/// The time that a change stays in a small event history for resumed watches. As upstream, it is a little longer
 /// than the bookmark interval. Later watches read the store's log.
 const EVENT_HISTORY_TTL: Duration = Duration::from_secs(75);
 /// The Retry-After value while the store is closed.
 const RETRY_AFTER_SECONDS: u32 = 1;
-/// The parsed objects of recent updates may use the limit for encodings divided by this: at most 16 MiB.
-const RECENT_WRITES_DIVISOR: usize = 4;
-/// The longest time that they are kept. Updates in a row follow each other much sooner.
+/// The parsed objects of recent updates may use the limit for encodings divided by this: at most 4 MiB.
+const RECENT_WRITES_DIVISOR: usize = 16;
+/// The longest time that they are kept, and the time after which a large event history shrinks. Updates in a row follow
+/// each other much sooner, and watches that keep up have read a change by then.
 const RECENT_WRITES_TTL: Duration = Duration::from_secs(5);
 
 type Kinds = HashMap<Box<str>, Arc<KindCache>>;
@@ -158,6 +160,19 @@ impl WatchCache {
         self.kinds().values().map(|cache| cache.decoded_bytes(namespace) as u64).sum()
     }
 
+    /// Sets the gauges of the store and the caches.
+    pub(crate) fn report_memory(&self, gauges: &MemoryGauges) {
+        let signed = |bytes: usize| i64::try_from(bytes).unwrap_or(i64::MAX);
+        gauges.store_history.set(self.store.history_bytes().cast_signed());
+        gauges.events.set(signed(self.kind("events").map_or(0, |cache| cache.object_bytes().json)));
+        gauges.cache_encodings.set(signed(self.protobuf_budget.used()));
+        gauges.cache_parsed.set(signed(self.recent_writes.size()));
+
+        let kinds: Vec<_> = self.kinds().values().cloned().collect();
+        gauges.cache_entries.set(signed(kinds.iter().map(|cache| cache.object_bytes().entries).sum()));
+        gauges.cache_history.set(signed(kinds.iter().map(|cache| cache.history_bytes()).sum()));
+    }
+
     fn kinds(&self) -> RwLockReadGuard<'_, Kinds> {
         self.kinds.read()
     }
@@ -255,12 +270,16 @@ impl WatchCache {
         }
     }
 
-    /// Frees the parsed objects of recent updates until `stop` is cancelled. Sleeps while nothing changes.
+    /// Frees the parsed objects of recent updates, and shrinks the event histories, until `stop` is cancelled. Sleeps
+    /// while nothing changes.
     pub(crate) async fn expire_recent_writes(self: Arc<Self>, stop: CancellationToken) {
         let mut revisions = self.revisions();
         while let Some(Ok(())) = stop.run_until_cancelled(revisions.changed()).await {
+            let seen = *revisions.borrow_and_update();
             stop.run_until_cancelled(tokio::time::sleep(RECENT_WRITES_TTL)).await;
             self.recent_writes.clear();
+            // Changes during the sleep start another round.
+            self.kinds().values().for_each(|cache| cache.shrink_history(seen));
         }
     }
 
@@ -378,6 +397,33 @@ mod tests {
             assert!(pass(time).await.is_err());
             assert_eq!(watch_cache.recent_writes.take(&kv).is_some(), is_kept);
         }
+    }
+
+    #[tokio::test]
+    async fn a_large_history_shrinks_soon_after_a_burst() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(storage::Config::new(dir.path(), 1)).await.unwrap();
+        let watch_cache = WatchCache::new(store, Encryption::none(), ProtobufBudget::new(0));
+        let cache = watch_cache.kind("configmaps").unwrap();
+        tokio::time::pause();
+        let pass = |time| tokio::time::timeout(time, std::future::pending::<()>());
+        tokio::spawn(watch_cache.clone().expire_recent_writes(CancellationToken::new()));
+        assert!(pass(RECENT_WRITES_TTL).await.is_err());
+
+        let before = watch_cache.revision();
+        let value = bytes::Bytes::from(serde_json::json!({"data": {"a": "x".repeat(10_000)}}).to_string());
+        for mod_revision in before + 1..=before + 200 {
+            let (key, value) = (bytes::Bytes::new(), value.clone());
+            let kv = storage::KeyValue { key, value, create_revision: 1, mod_revision, version: 1, lease: 0 };
+            cache.apply([("n/a", &storage::Event { kind: storage::EventKind::Put, kv, prev: None })].into_iter());
+        }
+        watch_cache.revision.send_replace(before + 200);
+
+        assert!(pass(RECENT_WRITES_TTL / 2).await.is_err());
+        assert!(cache.after(before).is_ok());
+        assert!(pass(RECENT_WRITES_TTL).await.is_err());
+        assert!(cache.history_bytes() < 300_000, "{}", cache.history_bytes());
+        assert!(cache.after(before + 190).is_ok());
     }
 
     #[tokio::test]

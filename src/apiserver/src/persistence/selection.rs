@@ -135,7 +135,7 @@ impl Selection {
         if !self.needs_conversion {
             return self.matches(entry);
         }
-        self.name().is_none_or(|name| name == entry.name()) && self.labels.matches(&entry.projection.labels)
+        self.name().is_none_or(|name| name == entry.name()) && entry.has_labels(&self.labels)
     }
 
     /// Whether an object is selected.
@@ -149,10 +149,10 @@ impl Selection {
                 "metadata.namespace" => Some(entry.namespace()),
                 other => {
                     let position = self.projector.position(other)?;
-                    entry.projection.fields.get(position).map(AsRef::as_ref)
+                    entry.projection.fields.get(position)
                 }
             });
-        fields && self.labels.matches(&entry.projection.labels)
+        fields && entry.has_labels(&self.labels)
     }
 }
 

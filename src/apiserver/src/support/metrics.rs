@@ -1,6 +1,7 @@
 //! The API server's Prometheus metrics, served at `/metrics`. Names and labels are upstream's wherever the meaning is
 //! the same, so that existing dashboards and alerts work.
 
+pub(crate) mod memory;
 mod process;
 
 use std::sync::atomic::AtomicU64;
@@ -105,6 +106,7 @@ pub(crate) struct Metrics {
     pub(crate) stored: Gauge,
     pub(crate) storage_quota: Gauge,
     pub(crate) storage_quota_used: Gauge,
+    pub(crate) memory: memory::MemoryGauges,
     /// The remaining validity of client certificates, observed for each connection.
     pub(crate) certificates: Histogram,
     /// A counter that is registered as a gauge, because the library would otherwise give it the same name as
@@ -162,6 +164,7 @@ impl Metrics {
         let storage_quota_used = Gauge::default();
         let help = "Used part of the storage quota: the stored bytes and half of the estimated decoded size";
         registry.register("rk_storage_quota_used_bytes", help, storage_quota_used.clone());
+        let memory = memory::MemoryGauges::register(&mut registry);
         let certificates = Histogram::new(CERT_EXPIRY_BUCKETS);
         let help = "Remaining lifetime of client certificates in seconds";
         registry.register("apiserver_client_certificate_expiration_seconds", help, certificates.clone());
@@ -193,6 +196,7 @@ impl Metrics {
             stored,
             storage_quota,
             storage_quota_used,
+            memory,
             certificates,
             unavailable_total,
             unavailable,

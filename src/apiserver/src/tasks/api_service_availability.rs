@@ -103,7 +103,7 @@ fn service_of(handler: &ApiHandler, remote: &ApiServiceBackend) -> Option<Arc<Ca
 fn slices_of(handler: &ApiHandler, remote: &ApiServiceBackend) -> Vec<Arc<CacheEntry>> {
     let Ok(slices) = handler.watch_cache.kind("discovery.k8s.io/endpointslices") else { return Vec::new() };
     let is_ours = |entry: &CacheEntry| {
-        entry.projection.labels.get("kubernetes.io/service-name").is_some_and(|owner| *owner == remote.service.name)
+        entry.projection.labels.get("kubernetes.io/service-name").is_some_and(|owner| owner == remote.service.name)
     };
     slices.list(&remote.service.namespace, is_ours).entries
 }

@@ -53,7 +53,7 @@ pub(crate) async fn sync(api: &Arc<Api>) -> Result<(), Status> {
     // Never delete an APIService that points to an extension API server, whoever created it.
     let is_local = |entry: &CacheEntry| entry.decode().is_ok_and(|service| !service["spec"]["service"].is_object());
     let ours =
-        cache.list("", |entry| entry.projection.labels.contains_key(AUTOMANAGED_LABEL) && is_local(entry)).entries;
+        cache.list("", |entry| entry.projection.labels.get(AUTOMANAGED_LABEL).is_some() && is_local(entry)).entries;
     for entry in ours.iter().filter(|entry| !names.iter().any(|name| **name == *entry.key)) {
         let Some(place) = request_scope(api, &entry.key) else { continue };
         match delete_object(api, &LoopbackWriter::user(), &place, &Default::default(), false, &mut Vec::new(), None)

@@ -114,7 +114,7 @@ fn signers(api: &Api, now: Timestamp) -> Result<Vec<Signer>, Status> {
     let secrets = api.watch_cache.kind("secrets")?;
     let Some(position) = secrets.projector().position("type") else { return Ok(Vec::new()) };
     let tokens = secrets.list("kube-system", |entry| {
-        let is_token = entry.projection.fields.get(position).is_some_and(|kind| &**kind == TOKEN);
+        let is_token = entry.projection.fields.get(position) == Some(TOKEN);
         is_token && !entry.projection.terminating && !entry.undecryptable
     });
     let tokens = tokens.entries.iter().filter_map(|entry| entry.typed::<Secret>().ok());

@@ -106,7 +106,7 @@ async fn set_last_used(api: &Arc<Api>, key: &str) -> Result<(), Status> {
 async fn sync(api: &Arc<Api>, failed: &mut FailedObjects) -> Result<(), Status> {
     let cache = api.watch_cache.kind("secrets")?;
     let Some(position) = cache.projector().position("type") else { return Ok(()) };
-    let is_token = |entry: &CacheEntry| entry.projection.fields.get(position).is_some_and(|kind| &**kind == TYPE);
+    let is_token = |entry: &CacheEntry| entry.projection.fields.get(position) == Some(TYPE);
     let is_due = |entry: &CacheEntry| is_token(entry) && !entry.projection.terminating && !failed.has(entry.revision);
     let (entries, mut outcome) = (cache.list("", is_due).entries, Ok(()));
     for entry in entries {

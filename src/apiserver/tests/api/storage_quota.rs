@@ -98,6 +98,35 @@ async fn tenant_lease_can_be_taken_over_but_not_inflated_over_quota() {
 }
 
 #[tokio::test]
+async fn metrics_report_who_holds_memory() {
+    let (_server, admin, _) = start(64 << 20).await;
+    let gauge = async |name: &str| {
+        let body = admin.send(Method::GET, "/metrics", "text/plain", None).await.into_body();
+        let text = String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap();
+        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok()).unwrap()
+    };
+    let stored_history = gauge("rk_storage_history_bytes").await;
+    let cached_history = gauge("rk_watch_cache_history_bytes").await;
+    let entries = gauge("rk_watch_cache_entry_bytes").await;
+    assert_eq!(gauge("rk_storage_event_bytes").await, 0);
+
+    let involved = json!({"kind": "ConfigMap", "namespace": "blue", "name": "c"});
+    let event = json!({"metadata": {"name": "e"}, "involvedObject": involved, "message": "x".repeat(500)});
+    admin.create("/api/v1/namespaces/blue/events", event).await;
+    admin.create(BLUE, config_map("c", 20_000)).await;
+    for round in 0..10 {
+        let patch = json!({"metadata": {"labels": {"round": round.to_string()}}});
+        assert_eq!(admin.patch(&format!("{BLUE}/c"), MERGE, patch).await.0, 200);
+    }
+
+    // Ten old versions take less memory in the store than a whole one.
+    assert!((1..20_000).contains(&(gauge("rk_storage_history_bytes").await - stored_history)));
+    assert!(gauge("rk_watch_cache_history_bytes").await > cached_history + 200_000);
+    assert!(gauge("rk_watch_cache_entry_bytes").await > entries);
+    assert!(gauge("rk_storage_event_bytes").await > 500);
+}
+
+#[tokio::test]
 async fn metrics_report_the_stored_bytes() {
     let (_server, admin, _) = start(8 << 20).await;
     admin.create(BLUE, config_map("c", 1_000_000)).await;

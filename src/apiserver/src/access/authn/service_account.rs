@@ -294,7 +294,7 @@ impl TokenAuthenticator {
 
     fn record_last_used(&self, secret: &CacheEntry) {
         // Another server with a clock that is ahead may have recorded a later day.
-        if secret.projection.labels.get(LAST_USED).is_none_or(|day| *day < today()) {
+        if secret.projection.labels.get(LAST_USED).is_none_or(|day| day < today().as_str()) {
             self.used.send_if_modified(|used| used.insert(secret.key.clone()));
         }
     }

@@ -81,14 +81,14 @@ impl fmt::Display for Standard {
 /// A parsed label: `None` if absent, an error if invalid.
 type ParsedLabel<T> = Option<Result<T, &'static str>>;
 
-fn read<T>(
-    labels: &BTreeMap<String, String>,
+fn read<'l, T>(
+    label: &dyn Fn(&str) -> Option<&'l str>,
     name: &str,
     parse: fn(&str) -> Result<T, &'static str>,
     errors: &mut Errors,
 ) -> ParsedLabel<T> {
     let name = [PREFIX, name].concat();
-    let text = labels.get(&name)?;
+    let text = label(&name)?;
     let value = parse(text);
     if let Err(why) = &value {
         let metadata = Path::root("metadata");
@@ -100,10 +100,15 @@ fn read<T>(
 impl NamespacePolicy {
     /// Parses the labels. Always returns a policy, even if they are invalid.
     pub(super) fn from_labels(labels: &BTreeMap<String, String>) -> (NamespacePolicy, Errors) {
+        NamespacePolicy::from_lookup(&|key| labels.get(key).map(String::as_str))
+    }
+
+    /// Like [`from_labels`](Self::from_labels), with a function that returns a label's value.
+    pub(super) fn from_lookup<'l>(label: &dyn Fn(&str) -> Option<&'l str>) -> (NamespacePolicy, Errors) {
         let mut errors = Errors::default();
         let mut mode = |name: &str| {
-            let level = read(labels, name, Level::parse, &mut errors);
-            (level, read(labels, &[name, "-version"].concat(), Version::parse, &mut errors))
+            let level = read(label, name, Level::parse, &mut errors);
+            (level, read(label, &[name, "-version"].concat(), Version::parse, &mut errors))
         };
         let (enforce, audit, warn) = (mode("enforce"), mode("audit"), mode("warn"));
         let standard = |(level, version): (ParsedLabel<Level>, ParsedLabel<Version>), not_understood| Standard {

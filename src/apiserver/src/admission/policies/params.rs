@@ -90,7 +90,7 @@ fn entries(
     let found: Vec<Arc<CacheEntry>> = if name.is_empty() {
         let selector = reference.selector.as_ref().ok_or("one of name or selector must be provided")?;
         let selector = Selector::from_label_selector(Some(selector)).map_err(|error| error.to_string())?;
-        cache.list(namespace, |entry| entry.undecryptable || selector.matches(&entry.projection.labels)).entries
+        cache.list(namespace, |entry| entry.undecryptable || entry.has_labels(&selector)).entries
     } else {
         cache.get_in(namespace, name).into_iter().collect()
     };

@@ -53,6 +53,10 @@ impl ProtobufBudget {
         self.limit
     }
 
+    pub(super) fn used(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
     fn try_reserve(&self, bytes: usize) -> bool {
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let fits = before + bytes <= self.limit;

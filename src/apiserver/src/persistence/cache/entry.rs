@@ -7,7 +7,7 @@ use std::sync::{
 
 use bytes::Bytes;
 use k8s_openapi::{api::core::v1::Pod, serde::de::DeserializeOwned};
-use objects::status::Status;
+use objects::{selector::Selector, status::Status};
 use serde_json::Value;
 use storage::{KeyValue, Revision};
 
@@ -92,6 +92,11 @@ impl CacheEntry {
         self.schema_check.store((schema_id << 1) | u64::from(conforms), Ordering::Relaxed);
     }
 
+    /// The memory of the entry and of its key in the cache, without the JSON and the encodings.
+    pub(super) fn own_bytes(&self) -> usize {
+        size_of::<CacheEntry>() + 2 * self.key.len() + self.projection.heap_bytes()
+    }
+
     /// Namespace of the object; empty for a cluster-scoped kind.
     pub(crate) fn namespace(&self) -> &str {
         self.key.rsplit_once('/').map_or("", |(namespace, _)| namespace)
@@ -100,6 +105,11 @@ impl CacheEntry {
     /// Name of the object.
     pub(crate) fn name(&self) -> &str {
         self.key.rsplit_once('/').map_or(&*self.key, |(_, name)| name)
+    }
+
+    /// Whether the object's labels match the selector.
+    pub(crate) fn has_labels(&self, selector: &Selector) -> bool {
+        selector.matches_by(|key| self.projection.labels.get(key))
     }
 
     /// The whole object, its resourceVersion included.

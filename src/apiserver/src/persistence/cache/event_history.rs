@@ -9,9 +9,11 @@ use super::CacheEntry;
 
 const MAX_CHANGES: usize = 4096;
 const MAX_BYTES: usize = 4 << 20;
+/// The size to which the history shrinks after a burst.
+const RESTING_BYTES: usize = 256 << 10;
 /// This many changes are kept regardless of their size.
 const MIN_CHANGES: usize = 128;
-/// Replaced objects share their JSON with the store, which limits it. Their parsed labels need a limit here.
+/// The JSON of replaced objects is limited by the store's compaction. Their parsed labels need a limit here.
 const MAX_LABELS: usize = 50_000;
 /// The buffer is never shrunk if its capacity is at most this.
 const MIN_CAPACITY: usize = 64;
@@ -91,6 +93,18 @@ impl EventHistory {
         while self.first < position && self.changes.front().is_some_and(|change| change.revision <= revision) {
             self.drop_first();
         }
+        self.free_capacity();
+    }
+
+    /// Drops changes up to `revision` until the history is small. The store holds them in far less memory.
+    pub(crate) fn shrink(&mut self, revision: Revision) {
+        while self.bytes > RESTING_BYTES && self.changes.front().is_some_and(|change| change.revision <= revision) {
+            self.drop_first();
+        }
+        self.free_capacity();
+    }
+
+    fn free_capacity(&mut self) {
         if self.changes.capacity() > MIN_CAPACITY && self.changes.len() < self.changes.capacity() / 4 {
             self.changes.shrink_to(self.changes.len() * 2);
         }

@@ -68,7 +68,29 @@ impl DecodedBytes {
     }
 }
 
+/// The sums of the sizes of a kind's current objects.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct ObjectBytes {
+    pub(super) json: usize,
+    /// See [`CacheEntry::own_bytes`].
+    pub(super) entries: usize,
+}
+
+impl ObjectBytes {
+    fn change(&mut self, before: Option<&Arc<CacheEntry>>, after: Option<&Arc<CacheEntry>>) {
+        if let Some(entry) = after {
+            self.json += entry.value.len();
+            self.entries += entry.own_bytes();
+        }
+        if let Some(entry) = before {
+            self.json -= entry.value.len();
+            self.entries -= entry.own_bytes();
+        }
+    }
+}
+
 struct KindState {
+    bytes: ObjectBytes,
     decoded: DecodedBytes,
     objects: BTreeMap<Box<str>, Arc<CacheEntry>>,
     nodes: NodeIndex,
@@ -89,8 +111,12 @@ impl KindState {
     ) -> KindState {
         let (nodes, history) = (NodeIndex::build(&objects, projector), EventHistory::new(revision, first));
         let mut decoded = DecodedBytes::default();
-        objects.values().for_each(|entry| decoded.change(None, Some(entry)));
-        KindState { decoded, objects, nodes, history, revision, filled_at: revision, trimmed: first }
+        let mut bytes = ObjectBytes::default();
+        for entry in objects.values() {
+            decoded.change(None, Some(entry));
+            bytes.change(None, Some(entry));
+        }
+        KindState { bytes, decoded, objects, nodes, history, revision, filled_at: revision, trimmed: first }
     }
 
     /// Applies an event and returns the resulting change, if any.
@@ -105,6 +131,7 @@ impl KindState {
         };
         self.nodes.change(before.as_ref(), after.as_ref());
         self.decoded.change(before.as_ref(), after.as_ref());
+        self.bytes.change(before.as_ref(), after.as_ref());
         self.revision = revision;
         let change = (before.is_some() || after.is_some()).then_some(Change { revision, before, after })?;
         self.history.push(change.clone());
@@ -198,6 +225,20 @@ impl KindCache {
             Some(namespace) => self.read().decoded.namespaces.get(namespace).copied().unwrap_or(0),
             None => self.decoded_total.load(Ordering::Relaxed),
         }
+    }
+
+    pub(super) fn object_bytes(&self) -> ObjectBytes {
+        self.read().bytes
+    }
+
+    /// The memory of the replaced and deleted objects in the history.
+    pub(super) fn history_bytes(&self) -> usize {
+        self.read().history.superseded().map(|entry| entry.value.len() + entry.own_bytes()).sum()
+    }
+
+    /// Drops most changes up to `revision`; see [`EventHistory::shrink`].
+    pub(super) fn shrink_history(&self, revision: Revision) {
+        self.write().history.shrink(revision);
     }
 
     /// Whether applying a change would be slow: the cache is being read, or has many watchers.
@@ -446,7 +487,10 @@ mod tests {
         let subscription = cache.subscribe(Some((by_node, "0")));
         let on_node = cache.projector().position("spec.nodeName").unwrap();
         let matches = |change: &Change| {
-            [&change.before, &change.after].into_iter().flatten().any(|pod| &*pod.projection.fields[on_node] == "0")
+            [&change.before, &change.after]
+                .into_iter()
+                .flatten()
+                .any(|pod| pod.projection.fields.get(on_node) == Some("0"))
         };
         let mut from = 0;
         for revision in 1..2000 {

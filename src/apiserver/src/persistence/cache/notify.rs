@@ -35,7 +35,7 @@ impl WatchIndex {
             WatchIndex::Namespace => entry.namespace(),
             WatchIndex::Name => entry.name(),
             WatchIndex::Key => &entry.key,
-            WatchIndex::Field(position) => entry.projection.fields.get(position).map_or("", AsRef::as_ref),
+            WatchIndex::Field(position) => entry.projection.fields.get(position).unwrap_or_default(),
         }
     }
 }

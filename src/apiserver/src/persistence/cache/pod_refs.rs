@@ -54,7 +54,7 @@ pub(crate) fn is_on_node(watch_cache: &WatchCache, node: &str, namespace: &str, 
     let pods = watch_cache.kind("pods")?;
     let Some(position) = pods.projector().position("spec.nodeName") else { return Ok(false) };
     let pod = pods.get_in(namespace, name);
-    Ok(pod.is_some_and(|pod| pod.projection.fields.get(position).is_some_and(|at| &**at == node)))
+    Ok(pod.is_some_and(|pod| pod.projection.fields.get(position) == Some(node)))
 }
 
 /// Whether a pod uses the object `name` of `resource` in its namespace.

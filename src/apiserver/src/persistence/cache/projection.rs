@@ -1,26 +1,30 @@
 //! The small part of an object that selectors use. It is extracted once, when the object enters the cache.
 
-use std::collections::BTreeMap;
-
 use objects::{
     kinds::KINDS,
     strategy::{Absent, SelectableField, fields_of, for_kind},
 };
-use serde_json::Value;
 
 use super::{
     decoded_size::DecodedForm,
     field_extract::{Path, extract},
+    packed::{PackedLabels, PackedStrings},
 };
 
 /// Labels and selectable fields of one object.
 #[derive(Debug, Default)]
 pub(crate) struct Projection {
     pub(crate) uid: Box<str>,
-    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) labels: PackedLabels,
     /// Values of the projector's fields, in its order.
-    pub(crate) fields: Box<[Box<str>]>,
+    pub(crate) fields: PackedStrings,
     pub(crate) terminating: bool,
+}
+
+impl Projection {
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.uid.len() + self.labels.heap_bytes() + self.fields.heap_bytes()
+    }
 }
 
 /// Extracts the projections of one kind.
@@ -91,11 +95,12 @@ impl Projector {
     /// Extracts the projection from stored bytes. An object that cannot be parsed gets no labels and no fields.
     pub(crate) fn project(&self, stored: &[u8]) -> Projection {
         let object = extract(stored, &self.paths).unwrap_or_default();
-        let labels = object.pointer("/metadata/labels").and_then(Value::as_object).into_iter().flatten();
+        let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
+        let fields: Vec<String> = self.fields.iter().map(|field| field.value(&object)).collect();
         Projection {
             uid: crate::support::encoded::meta_str(&object, "uid").into(),
-            labels: labels.filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned()))).collect(),
-            fields: self.fields.iter().map(|field| field.value(&object).into()).collect(),
+            labels: PackedLabels::new(labels.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)))),
+            fields: PackedStrings::new(&fields),
             terminating: crate::support::encoded::is_terminating(&object),
         }
     }
@@ -111,7 +116,7 @@ mod tests {
         let projector = Projector::for_built_in("events");
         let stored = json!({"involvedObject": {"kind": "Pod"}, "reportingComponent": "watcher", "source": {}});
         let projection = projector.project(stored.to_string().as_bytes());
-        let value = |label: &str| &*projection.fields[projector.position(label).unwrap()];
+        let value = |label: &str| projection.fields.get(projector.position(label).unwrap()).unwrap();
         assert_eq!((value("involvedObject.kind"), value("regarding.kind")), ("Pod", "Pod"));
         assert_eq!((value("reportingComponent"), value("reportingController")), ("watcher", "watcher"));
         assert_eq!(value("source"), "watcher");

@@ -86,6 +86,11 @@ impl RecentWrites {
         (entry.stored == kv.value).then(|| encoded::with_revision(entry.object, kv.mod_revision))
     }
 
+    /// The estimated size of all entries.
+    pub(super) fn size(&self) -> usize {
+        self.entries.lock().size
+    }
+
     pub(super) fn clear(&self) {
         let entries = std::mem::take(&mut *self.entries.lock());
         drop(entries);

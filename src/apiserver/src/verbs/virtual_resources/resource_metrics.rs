@@ -80,7 +80,7 @@ pub(super) async fn serve(
 
 /// The node that a running pod is on.
 fn node_of<'e>(cache: &KindCache, pod: &'e CacheEntry) -> Option<&'e str> {
-    let field = |label: &str| pod.projection.fields.get(cache.projector().position(label)?).map(|value| &**value);
+    let field = |label: &str| pod.projection.fields.get(cache.projector().position(label)?);
     field("status.phase").filter(|phase| *phase == "Running")?;
     field("spec.nodeName").filter(|node| !node.is_empty())
 }

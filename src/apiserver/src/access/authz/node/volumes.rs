@@ -28,7 +28,7 @@ pub(super) fn is_managed_by_node(
         "get" | "patch" | "update" if !attributes.name.is_empty() => {
             let found = watch_cache.kind(prefix)?.get(attributes.name);
             Ok(found.is_some_and(|entry| {
-                NODE_LABELS.iter().any(|label| entry.projection.labels.get(*label).is_some_and(|owner| owner == node))
+                NODE_LABELS.iter().any(|label| entry.projection.labels.get(label).is_some_and(|owner| owner == node))
             }))
         }
         _ => Ok(false),

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::{
     persistence::{
-        cache::CacheEntry,
+        cache::{CacheEntry, packed::PackedLabels},
         table_and_metadata::{self, IncludeObject},
     },
     state::request_scope::RequestScope,
@@ -62,8 +62,8 @@ struct Metadata<'e> {
     #[serde(skip_serializing_if = "str::is_empty")]
     namespace: &'e str,
     creation_timestamp: String,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    labels: &'e BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "PackedLabels::is_empty")]
+    labels: &'e PackedLabels,
 }
 
 #[derive(Debug, Serialize)]
