@@ -3,6 +3,7 @@
 
 mod batching;
 mod compact;
+mod counter;
 mod encoded;
 mod event;
 mod feed;
@@ -31,6 +32,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+#[doc(hidden)]
+pub use self::counter::ObjectCounter;
 pub use self::feed::Feed;
 pub use self::index::Index;
 pub use self::list_watch::{Endpoint, escape};

@@ -14,7 +14,7 @@ use tokio::runtime::{EnterGuard, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::informer::{Endpoint, Informer, Observed, OfflineCache, StoreGroup};
+use crate::informer::{Endpoint, Informer, ObjectCounter, Observed, OfflineCache, StoreGroup};
 
 /// Which objects of a kind an informer sees.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -56,8 +56,13 @@ struct Entry {
     holders: HashSet<Holder>,
 }
 
-/// For each type, the informers of all its objects in a factory and its siblings.
-type Groups = Arc<Mutex<HashMap<TypeId, StoreGroup>>>;
+/// What a factory shares with its siblings.
+#[derive(Clone, Default)]
+struct Groups {
+    /// For each type, the informers of all its objects.
+    by_type: Arc<Mutex<HashMap<TypeId, StoreGroup>>>,
+    counter: ObjectCounter,
+}
 
 type Registry = HashMap<(TypeId, Scope), Entry>;
 
@@ -86,7 +91,7 @@ impl Shared {
         if *scope != Scope::all() {
             return StoreGroup::default();
         }
-        self.groups.lock().entry(kind).or_default().clone()
+        self.groups.by_type.lock().entry(kind).or_default().clone()
     }
 
     /// Tasks spawned while the guard lives run on the informers' runtime.
@@ -184,6 +189,12 @@ impl Informers {
         self.shared.registry.lock().len()
     }
 
+    /// Counts the objects in the informers of this factory and its siblings.
+    #[doc(hidden)]
+    pub fn object_counter(&self) -> ObjectCounter {
+        self.shared.groups.counter.clone()
+    }
+
     /// The informer of all objects of `K`.
     pub fn of<K: Observed<DynamicType = ()>>(&self) -> Informer<K> {
         self.scoped(Scope::all())
@@ -209,6 +220,7 @@ impl Informers {
         let _inside = self.shared.enter();
         let informer =
             Informer::start_in_group(&self.shared.client, endpoint, &self.shared.tasks, stop.clone(), kept, group);
+        self.shared.groups.counter.add(&informer);
         let entry = Entry { informer: Box::new(informer.clone()), stop, holders: HashSet::from([holder]) };
         registry.insert(key, entry);
         informer
@@ -223,7 +235,9 @@ impl Informers {
     ) -> Informer<PartialObjectMeta<DynamicObject>> {
         let endpoint = Endpoint::new(<DynamicObject as kube::Resource>::url_path(resource, None)).metadata_only();
         let _inside = self.shared.enter();
-        Informer::start(&self.shared.client, endpoint, &self.shared.tasks, stop)
+        let informer = Informer::start(&self.shared.client, endpoint, &self.shared.tasks, stop);
+        self.shared.groups.counter.add(&informer);
+        informer
     }
 
     /// Stops all shared informers and waits for their tasks. The owners of metadata informers must stop those first.

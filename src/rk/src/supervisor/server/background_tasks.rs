@@ -28,6 +28,7 @@ impl Server {
         let settings = self.controller_settings(config);
         let has_storage_path = config.has_storage_path;
         self.api.extend_metrics(|registry| settings.metrics.register(registry));
+        self.api.extend_metrics(|registry| controllers::Metrics::register_informers(registry, &self.informers));
         let scheduler = self.client(&Identity::new("system:kube-scheduler", &[]));
         let scheduling = scheduler::Config::default();
         self.api.extend_metrics(|registry| scheduling.metrics.register(registry));
