@@ -24,6 +24,7 @@ mod fstab;
 mod hook_output;
 mod privileged_files;
 mod protocol;
+mod read_ahead;
 mod reader;
 mod session;
 mod sys;
@@ -42,6 +43,8 @@ pub use fstab::ensure_mounted;
 #[doc(hidden)]
 pub use hook_output::without_hook_output;
 pub use protocol::{Operation, PATH, PROTOCOL, PodReference, Request, Settled, call};
+#[doc(hidden)]
+pub use read_ahead::ReadAhead;
 pub use reader::{Content, Entries, Reader};
 pub use session::Session;
 pub use writer::{Writer, copy};

@@ -5,20 +5,23 @@
 use std::io::{self, BufReader, Read};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
 use crate::entry::{Entry, put_number, take_number};
 use crate::protocol::{self, Frame, Request, Settled, Tag, unexpected};
 
+const BUFFER_BYTES: usize = 64 << 10;
+
 /// A connection to the node of a volume. It closes when the last clone is dropped.
 #[derive(Clone)]
 pub struct Reader(Arc<Connection>);
 
 struct Connection {
-    /// With the number of requests sent.
+    /// With the number of round trips started.
     output: Mutex<(UnixStream, u64)>,
-    /// With the number of responses received.
+    /// With the number of round trips completed.
     input: Mutex<(BufReader<UnixStream>, u64)>,
     received: Condvar,
     failure: OnceLock<String>,
@@ -29,7 +32,7 @@ impl Reader {
     pub fn new(connection: UnixStream, request: &Request) -> io::Result<Reader> {
         protocol::call::<()>(&connection, request)?;
         Ok(Reader(Arc::new(Connection {
-            input: Mutex::new((BufReader::new(connection.try_clone()?), 0)),
+            input: Mutex::new((BufReader::with_capacity(BUFFER_BYTES, connection.try_clone()?), 0)),
             output: Mutex::new((connection, 0)),
             received: Condvar::new(),
             failure: OnceLock::new(),
@@ -59,25 +62,51 @@ impl Reader {
         self.0.failure.get().map_or(Ok(()), |failure| Err(io::Error::other(failure.clone())))
     }
 
+    /// The next entries of the current pass. Empty at the end.
+    pub(crate) fn next_batch(&self) -> io::Result<Vec<Entry>> {
+        self.exchange(Tag::List, &[], parse_batch)
+    }
+
+    /// Sends the frames of [`Content::put_request`]. `receive` must call [`Content::receive`] for each, in their order.
+    pub(crate) fn fetch(
+        &self,
+        requests: &[u8],
+        receive: impl FnOnce(&mut BufReader<UnixStream>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.round_trip(requests, protocol::TIMEOUT, receive)
+    }
+
     fn exchange<T>(&self, tag: Tag, payload: &[u8], parse: impl FnOnce(Frame) -> io::Result<T>) -> io::Result<T> {
+        let mut request = Vec::new();
+        protocol::send(&mut request, tag, payload)?;
+
+        let timeout = if tag == Tag::Settle { protocol::LONG_TIMEOUT } else { protocol::TIMEOUT };
+        self.round_trip(&request, timeout, |input| protocol::receive(input).and_then(parse))
+    }
+
+    /// Sends `requests`, and calls `receive` when their responses are next.
+    fn round_trip<T>(
+        &self,
+        requests: &[u8],
+        timeout: Duration,
+        receive: impl FnOnce(&mut BufReader<UnixStream>) -> io::Result<T>,
+    ) -> io::Result<T> {
         self.check()?;
         let connection = &*self.0;
         let remember =
             |error: io::Error| io::Error::other(connection.failure.get_or_init(|| error.to_string()).clone());
-        let mut frame = Vec::new();
-        protocol::send(&mut frame, tag, payload).map_err(remember)?;
         let turn = {
             let mut output = connection.output.lock();
             // If this fails, so does the read below, which reports the cause.
-            drop(io::Write::write_all(&mut output.0, &frame));
+            drop(io::Write::write_all(&mut output.0, requests));
             output.1 += 1;
             output.1 - 1
         };
+
         let mut input = connection.input.lock();
         connection.received.wait_while(&mut input, |input| input.1 != turn);
-        let timeout = if tag == Tag::Settle { protocol::LONG_TIMEOUT } else { protocol::TIMEOUT };
         let response = self.check().and_then(|()| input.0.get_ref().set_read_timeout(Some(timeout)));
-        let response = response.and_then(|()| protocol::receive(&mut input.0)).and_then(parse).map_err(remember);
+        let response = response.and_then(|()| receive(&mut input.0)).map_err(remember);
         input.1 += 1;
         connection.received.notify_all();
         response
@@ -96,7 +125,7 @@ impl Iterator for Entries {
 
     fn next(&mut self) -> Option<io::Result<Entry>> {
         if self.batch.as_slice().is_empty() && !self.is_done {
-            let batch = self.reader.exchange(Tag::List, &[], parse_batch);
+            let batch = self.reader.next_batch();
             self.is_done = !batch.as_ref().is_ok_and(|batch| !batch.is_empty());
             match batch {
                 Ok(batch) => self.batch = batch.into_iter(),
@@ -136,15 +165,28 @@ pub struct Content {
 impl Content {
     fn fetch(&mut self) -> io::Result<()> {
         let mut request = Vec::new();
-        self.entry.encode(&mut request);
-        put_number(&mut request, self.offset);
+        self.put_request(&mut request)?;
+        self.reader.clone().fetch(&request, |input| self.receive(input))
+    }
+
+    /// Appends the frame that requests the next piece.
+    pub(crate) fn put_request(&self, requests: &mut Vec<u8>) -> io::Result<()> {
+        let mut payload = Vec::with_capacity(128);
+        self.entry.encode(&mut payload);
+        put_number(&mut payload, self.offset);
+        protocol::send(requests, Tag::Read, &payload)
+    }
+
+    /// Reads the response to [`Content::put_request`].
+    pub(crate) fn receive(&mut self, input: &mut impl Read) -> io::Result<()> {
         let rest = self.entry.size - self.offset;
-        let (data, zeros) = self.reader.exchange(Tag::Read, &request, |frame| match frame {
-            (Tag::Data, data) if (1..=rest).contains(&(data.len() as u64)) => Ok((data, 0)),
-            (Tag::Hole, payload) => Ok((Vec::new(), take_number(&mut payload.as_slice())?.clamp(1, rest))),
-            (Tag::End, _) => Ok((Vec::new(), 0)),
-            (tag, _) => Err(unexpected(tag)),
-        })?;
+        let (data, zeros) = match protocol::receive(input)? {
+            (Tag::Data, data) if (1..=rest).contains(&(data.len() as u64)) => (data, 0),
+            (Tag::Hole, payload) => (Vec::new(), take_number(&mut payload.as_slice())?.clamp(1, rest)),
+            (Tag::End, _) => (Vec::new(), 0),
+            (tag, _) => return Err(unexpected(tag)),
+        };
+
         let length = data.len() as u64 + zeros;
         self.offset += if length == 0 { rest } else { length };
         (self.data, self.zeros) = (io::Cursor::new(data), zeros);

@@ -93,7 +93,11 @@ impl Session {
                 Ok((Tag::Settle, _)) => self.reply(&view.settle(workload)?)?,
                 Ok((tag, _)) => return Err(unexpected(tag)),
             }
-            protocol::flush(&mut self.output)?;
+
+            // The responses to requests that arrived together leave together.
+            if self.input.buffer().is_empty() {
+                protocol::flush(&mut self.output)?;
+            }
         }
     }
 

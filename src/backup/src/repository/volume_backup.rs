@@ -12,12 +12,15 @@ use crate::volumes::inventory::{Listed, SEVERAL_NODES, Support};
 use crate::volumes::{Cluster, Volume};
 use anyhow::anyhow;
 use host::terminal::{format_size, sanitize_line};
+use jiff::Timestamp;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
+use transfer::{ReadAhead, Time};
 
 const TIMED_OUT: &str = "the volumes of its namespace took longer than --backup-volume-timeout";
 /// How a release that cannot read static volumes refuses one.
@@ -195,25 +198,39 @@ impl VolumeSource for Nodes<'_> {
         let added_before = archiver.added_bytes;
         let opened = self.runtime.block_on(Box::pin(self.cluster.reader_until(volume, archiver.deadline)));
         let (reader, _timer) = opened.map_err(Failure::Source)?;
-        let pass = |archiver: &mut Archiver, parent| {
-            let opener = reader.clone();
-            let files = reader.entries().map(move |entry| {
-                entry.map(|entry| {
-                    let content: Box<dyn Read + Send> = Box::new(opener.open(&entry));
-                    (entry, content)
-                })
-            });
+        let pass = |archiver: &mut Archiver, parent, new_ctimes: Range<Time>| {
+            let files = ReadAhead::start(&reader, move |entry| new_ctimes.contains(&entry.ctime));
+            let files = files.map_err(|error| Failure::Source(error.into()))?;
+            let files =
+                files.map(|file| file.map(|(entry, content)| (entry, Box::new(content) as Box<dyn Read + Send>)));
             let snapshot = archiver.archive(template.clone(), root, parent, Box::new(files))?;
             reader.check().map(|()| snapshot).map_err(|error| Failure::Source(error.into()))
         };
-        let first = pass(archiver, parent)?;
+
+        let parent_file = archiver.session.catalog.snapshots.iter().find(|snapshot| Some(snapshot.id) == parent);
+        let new_ctimes = ctimes_since(parent_file, Timestamp::now());
+        let first = pass(archiver, parent, new_ctimes)?;
+
+        // The second pass fetches nothing in advance, because it fails if it requests a file that has changed again.
         let settled = reader.settle().map_err(|error| Failure::Source(error.into()))?;
-        let snapshot = if settled.changed { pass(archiver, Some(first.id))? } else { first };
+        let snapshot = if settled.changed { pass(archiver, Some(first.id), Range::default())? } else { first };
         if archiver.added_bytes > added_before {
             archiver.check(&snapshot)?;
         }
         Ok(snapshot)
     }
+}
+
+/// The ctimes of the files that have changed since `parent` was saved, so that the archiver will read them.
+///
+/// This only selects the files to fetch in advance; the archiver compares each file with its parent. The ranges of
+/// consecutive backups do not overlap, so a node's wrong clock causes at most one needless read of a file.
+fn ctimes_since(parent: Option<&SnapshotFile>, now: Timestamp) -> Range<Time> {
+    let time = |at: Timestamp| Time { seconds: at.as_second(), nanos: at.subsec_nanosecond().unsigned_abs() };
+    let Some(parent) = parent else { return time(Timestamp::MIN)..time(Timestamp::MAX) };
+
+    let saved = parent.summary.as_ref().map_or(&parent.time, |summary| &summary.backup_end);
+    time(saved.timestamp())..time(now)
 }
 
 #[cfg(test)]
@@ -280,6 +297,21 @@ mod tests {
         let errors: Vec<_> = records.iter().map(|record| record.error.as_deref()).collect();
         assert_eq!(errors, [Some(TIMED_OUT), Some(TIMED_OUT), Some("pre-hook of pod b/db failed"), None]);
         assert_eq!(source.0.into_inner(), ["a", "b", "c"], "no hook starts after the time limit");
+    }
+
+    #[test]
+    fn only_files_that_have_changed_since_the_parent_are_fetched_in_advance() {
+        let at = |seconds| Timestamp::from_second(seconds).unwrap();
+        let mut summary = rustic_core::repofile::SnapshotSummary::default();
+        summary.backup_end = at(20).to_zoned(jiff::tz::TimeZone::UTC);
+        let parent = SnapshotFile { summary: Some(summary), ..SnapshotFile::default() };
+
+        let fetched = |parent| {
+            let ctimes = ctimes_since(parent, at(30));
+            [15, 25, 35].map(|seconds| ctimes.contains(&Time { seconds, nanos: 0 }))
+        };
+        assert_eq!(fetched(None), [true; 3]);
+        assert_eq!(fetched(Some(&parent)), [false, true, false]);
     }
 
     /// Finishes a backup of these volumes.
