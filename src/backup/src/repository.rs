@@ -19,6 +19,7 @@ mod create;
 mod export;
 mod first_use;
 mod history;
+mod key_file;
 mod lock;
 pub(crate) mod manifest;
 #[cfg(test)]

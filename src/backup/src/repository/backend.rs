@@ -18,8 +18,8 @@ use std::sync::{Arc, OnceLock};
 const BLOCK_BYTES: u64 = 1 << 20;
 /// The limit for the blocks, index files and snapshot files that were read from S3.
 const CACHE_BYTES: usize = 32 << 20;
-/// Key files are not authenticated, so their cost is limited. This is the memory that rk's own keys need. restic's
-/// need at most half of it.
+/// Key files are not authenticated, so their cost is limited. This is the memory that the keys of earlier releases of
+/// rk need. restic's need at most half of it.
 const MAX_SCRYPT_BYTES: u64 = 128 << 20;
 /// The limit for all keys that are tried, in bytes of memory times passes: that of 32 keys of rk. restic chooses the
 /// passes of a key so that they take half a second.

@@ -4,14 +4,14 @@ use super::backend::{Backend, from_rustic};
 use super::catalog::Catalog;
 use super::lock::{self, Lock, Unwritable};
 use super::store::{self, Address, Store};
-use super::{RepositoryOptions, password};
+use super::{RepositoryOptions, key_file, password};
 use crate::signals::until_signal;
 use crate::snapshot::s3::S3Bucket;
 use crate::snapshot::s3_config;
 use anyhow::{Context, anyhow, bail, ensure};
 use rustic_core::repofile::{MasterKey, SnapshotFile};
 use rustic_core::{
-    ConfigOptions, Credentials, FileType, IndexedFullStatus, KeyOptions, OpenStatus, RepositoryBackends,
+    ConfigOptions, Credentials, FileType, IndexedFullStatus, KeyOptions, OpenStatus, RepositoryBackends, WriteBackend,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -164,8 +164,14 @@ impl Target {
         (config.set_datapack_size, config.set_datapack_growfactor) = (PACK_SIZE.parse().ok(), Some(0));
         config.set_treepack_growfactor = Some(0);
         self.backend.discard();
+
+        let master_key = MasterKey::new();
+        let key_file = key_file::encode(&master_key, &self.password)?;
+        let key_id = store::id_of(&key_file);
+        self.backend.write_bytes(FileType::Key, &key_id, false, key_file.into()).map_err(from_rustic)?;
+
         let created = unopened(&self.backend)?
-            .init(&Credentials::password(&self.password), &KeyOptions::default(), &config)
+            .init(&Credentials::Masterkey(master_key), &KeyOptions::default(), &config)
             .map_err(from_rustic);
         if store.has_config()? {
             self.backend.discard();
@@ -254,6 +260,23 @@ pub(super) mod tests {
             let opened = unopened(&backend).unwrap().open(&Credentials::Masterkey(key.clone())).unwrap();
             Target { backend, password: String::new(), retry_lock: Duration::ZERO }.start(&opened, access).unwrap()
         }
+    }
+
+    #[test]
+    fn the_password_opens_a_new_repository_with_32_mib() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = |access| {
+            let backend = Arc::new(Backend::new(Store::Directory(directory.path().into()), "test".into()));
+            Target { backend, password: "password".into(), retry_lock: Duration::ZERO }.open(access).unwrap()
+        };
+        let created = open(Access::Create);
+        assert_eq!(open(Access::List).key.encrypt, created.key.encrypt);
+
+        let store = &created.backend.store;
+        let (id, _) = store.list(store::KEYS).unwrap()[0];
+        let content = store.read(&store::file_name(store::KEYS, &id), None).unwrap().unwrap();
+        let rustic_core::repofile::KeyFile { n, r, p, .. } = serde_json::from_slice(&content).unwrap();
+        assert_eq!((128 * n * r, p), (32 << 20, 4));
     }
 
     #[test]
