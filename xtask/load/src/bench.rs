@@ -84,7 +84,7 @@ enum Step {
     Keyboard,
     /// Overhead of recording pod usage history
     History,
-    /// A backup of unchanged data, compared with restic if it is installed
+    /// First and repeated backups of small files, compared with restic if it is installed
     Backup,
     /// Whole workloads on hollow nodes, compared with upstream's control plane if it is installed; not run by default
     Scale,
@@ -123,6 +123,9 @@ pub(crate) struct Args {
     /// Number of PVCs with pods to create at once on ten nodes; a node holds 110 pods
     #[arg(long, default_value_t = 200)]
     claims: usize,
+    /// Number of empty files to back up; a second volume has as many files of 4 KiB, but at most 50,000
+    #[arg(long, default_value_t = 50_000)]
+    backup_files: usize,
     /// An upstream kube-apiserver to compare with, using the etcd on the PATH; kube-scheduler and
     /// kube-controller-manager are taken from its directory or from the PATH [default: the one on the PATH]
     #[arg(long, value_name = "PATH", conflicts_with = "load_client")]
@@ -238,7 +241,7 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
         history::run(rk, &args.dir, args.idle, report)?;
     }
     if wanted(Step::Backup) {
-        backup::run(rk, &args.dir, report)?;
+        backup::run(rk, &args.dir, args.backup_files, report)?;
     }
     if args.steps.contains(&Step::Soak) {
         soak::run(rk, &args.dir, report)?;
