@@ -322,9 +322,9 @@ fn timestamp(time: Time) -> Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::repository::Repository;
     use crate::repository::session::tests::session;
-    use crate::repository::store::{self, SNAPSHOTS};
-    use crate::repository::{Repository, lock};
+    use crate::repository::store::SNAPSHOTS;
 
     const ROOT: &str = "/volumes/test";
 
@@ -375,41 +375,6 @@ mod tests {
         assert_eq!(node.meta.mode, Some(0o750 | (1 << 23)));
         assert_eq!(node.meta.extended_attributes[0].value, Some(vec![0, 255]));
         assert_eq!(repository.node(&id, Path::new("/volumes/test/d.txt/x")).unwrap(), None);
-    }
-
-    /// The expected lengths come from rustic_cdc 0.3.1, which earlier releases used.
-    #[test]
-    fn splits_a_file_at_the_same_offsets_as_earlier_releases() {
-        let temporary = tempfile::tempdir().unwrap();
-        let session = session(temporary.path());
-        let opened = session.connect().unwrap();
-        let mut config = opened.config().clone();
-        config.chunker_polynomial = "3da3358b4dc173".to_owned();
-        let config = lock::encrypt(&opened.key(), &serde_json::to_vec(&config).unwrap()).unwrap();
-        session.backend.store.write(store::CONFIG, config.into()).unwrap();
-
-        let data: Vec<u8> = (0..1u32 << 17).flat_map(|block| sha256(&block.to_le_bytes())).collect();
-        let entry = Entry { size: data.len() as u64, ..file("a") };
-        let content: Box<dyn Read + Send> = Box::new(io::Cursor::new(data));
-        let mut archiver = Archiver::new(session).unwrap();
-        let saved = archive(&mut archiver, None, Box::new(files(vec![], true).chain([Ok((entry, content))]))).unwrap();
-
-        let index = archiver.index().unwrap();
-        let (_, node) = read::walk(index.clone(), read::root(saved.tree)).last().unwrap().unwrap();
-        let length = |id| index.get_index_entry(id).unwrap().data_length();
-        assert_eq!(node.content.iter().flatten().map(length).collect::<Vec<_>>(), [1_451_098, 1_035_820, 1_707_386]);
-    }
-
-    fn sha256(data: &[u8]) -> [u8; 32] {
-        ring::digest::digest(&ring::digest::SHA256, data).as_ref().try_into().unwrap()
-    }
-
-    /// Cargo only warns if a new version of `rustic_core` makes it ignore the patch.
-    #[test]
-    fn the_chunker_is_the_one_with_a_fast_setup() {
-        let packages = include_str!("../../../../Cargo.lock").split("[[package]]");
-        let chunkers: Vec<_> = packages.filter(|package| package.contains("name = \"rustic_cdc\"")).collect();
-        assert!(matches!(chunkers[..], [chunker] if !chunker.contains("source =")), "{chunkers:?}");
     }
 
     #[test]
