@@ -10,6 +10,12 @@ pub fn prefer_speed() {
     allocator::use_mimalloc();
 }
 
+/// Returns blocks of 1 MiB or more to the kernel when they are freed. This is for processes that run for a long time. A
+/// backup would be much slower, because it allocates such a block for each file.
+pub fn limit_free_space() {
+    allocator::limit_free_space();
+}
+
 /// A family of Prometheus gauges.
 #[derive(Debug)]
 pub struct Gauges {

@@ -124,7 +124,6 @@ pub(crate) fn use_mimalloc() {
 /// Tunes both allocators for a multi-threaded process that is idle most of the time.
 pub(crate) fn tune() {
     const MAX_ARENAS: i32 = 2;
-    const MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
     const STATISTICS_LAG_BYTES: libc::c_long = 256 << 10;
 
     // SAFETY: only sets integer options, before other threads exist. A rejected option keeps its old value.
@@ -134,7 +133,16 @@ pub(crate) fn tune() {
         mimalloc::sys::mi_option_set_default(mimalloc::sys::mi_option_stats_merge_threshold, STATISTICS_LAG_BYTES);
         // glibc would otherwise keep an arena for each thread, and a free block is reused only within its arena.
         libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
-        // By default, these follow the largest freed block, up to 64 MiB. `trim` cannot free the end of a second arena.
+    }
+}
+
+/// By default, glibc raises both thresholds with the largest freed block, up to 64 MiB. [`trim`] cannot free that space at
+/// the end of a second arena.
+pub(crate) fn limit_free_space() {
+    const MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
+
+    // SAFETY: only sets integer options, under the allocator's lock.
+    unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES);
     }

@@ -52,6 +52,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn run_in_sandbox(kind: Kind, level: LevelFilter) -> io::Result<()> {
     runtime::bound_heap();
+    runtime::heap::limit_free_space();
     proxy_budget();
     let Sandbox { control: listener, seccomp } = runtime::sandbox::enter(kind.confinement())?;
     listener.set_nonblocking(true)?;

@@ -19,6 +19,8 @@ pub(super) async fn trim_after_startup(stop: CancellationToken) {
 
 /// Trims the heap periodically until `stop`.
 pub(super) async fn trim_periodically(stop: CancellationToken) {
+    runtime::heap::limit_free_space();
+
     while stop.run_until_cancelled(tokio::time::sleep(TRIM_INTERVAL)).await.is_some() {
         trim().await;
     }
