@@ -14,6 +14,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use http::{HeaderValue, Request};
 use kube::client::Body;
+use objects::nodes::uplink::{METERED_HEADER, Uplink};
 use rustls::client::ResolvesClientCert;
 
 use self::transport::Transport;
@@ -84,6 +85,12 @@ enum LinkError {
 
 /// A client of the servers in `config`. Must be called within a tokio runtime; connects on first use.
 pub fn https(config: HttpsConfig) -> Result<kube::Client, HttpsError> {
+    https_over(config, Uplink::Unmetered)
+}
+
+/// Like [`https`]. On a metered link, the client sends fewer pings and requests quieter watches.
+#[doc(hidden)]
+pub fn https_over(config: HttpsConfig, uplink: Uplink) -> Result<kube::Client, HttpsError> {
     let HttpsConfig { servers, ca_pem, credentials, by_name } = config;
     if servers.is_empty() {
         return Err(HttpsError::NoServers);
@@ -103,8 +110,12 @@ pub fn https(config: HttpsConfig) -> Result<kube::Client, HttpsError> {
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let dialer = Dialer::new(tls).or_by_proxy();
     let dialer = if by_name { dialer.to_api_server() } else { dialer };
-    let transport = Transport::new(servers, dialer, authorization);
-    let send = move |request: Request<Body>| {
+    let transport = Transport::new(servers, dialer, authorization, uplink);
+    let send = move |mut request: Request<Body>| {
+        if uplink == Uplink::Metered {
+            request.headers_mut().insert(METERED_HEADER, HeaderValue::from_static("true"));
+        }
+
         let timer = RequestTimer::start(request.method());
         transport.clone().send(request).inspect(move |response| timer.record(response))
     };

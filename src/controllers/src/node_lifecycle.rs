@@ -110,7 +110,7 @@ fn name_of(node: &Node) -> &str {
 impl Controller {
     fn observe(&self, node: &Node, now: Instant) -> (Liveness, Transition) {
         let lease = self.leases.get(LEASE_NAMESPACE, name_of(node));
-        self.health.lock().observe(node, lease.as_deref().and_then(health::renewal), now)
+        self.health.lock().observe(node, lease.as_deref(), now)
     }
 
     fn record(&self, node: &Node, reason: &str, message: String) {

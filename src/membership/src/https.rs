@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
+use objects::nodes::uplink::{METERED_HEADER, Uplink};
 use rustls::ClientConfig;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -25,6 +26,7 @@ pub struct HttpsClient {
     /// Timeout from the handshake to the response head.
     timeout: Duration,
     authorization: Option<HeaderValue>,
+    uplink: Uplink,
 }
 
 /// An HTTP error response. `text` is the server's message.
@@ -42,7 +44,19 @@ impl HttpsClient {
             dialer: Dialer::new(tls).or_by_proxy(),
             timeout: RESPONSE_TIMEOUT,
             authorization: None,
+            uplink: Uplink::Unmetered,
         }
+    }
+
+    /// Sets the kind of link, which decides the keep-alive intervals of a tunnel.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn over(self, uplink: Uplink) -> Self {
+        Self { uplink, ..self }
+    }
+
+    pub(crate) fn uplink(&self) -> Uplink {
+        self.uplink
     }
 
     pub(crate) fn with_token(self, token: &str) -> anyhow::Result<Self> {
@@ -92,10 +106,14 @@ impl HttpsClient {
 
     /// Sends an upgrade request and returns the connection once the server has switched protocols.
     pub(crate) async fn upgrade(&self, path: &str, protocol: &str) -> anyhow::Result<TokioIo<Upgraded>> {
-        let request = Request::get(path)
+        let mut request = Request::get(path)
             .header(header::CONNECTION, "Upgrade")
             .header(header::UPGRADE, protocol)
             .body(Bytes::new())?;
+        if self.uplink == Uplink::Metered {
+            request.headers_mut().insert(METERED_HEADER, HeaderValue::from_static("true"));
+        }
+
         let response = self.exchange(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             bail!("the server responded with {} instead of opening the tunnel", response.status());

@@ -38,6 +38,7 @@ mod tests {
     use super::server::{TunnelError, TunnelStream, Tunnels};
     use super::{MAX_STREAMS, keepalive};
     use apiserver::User;
+    use objects::nodes::uplink::Uplink;
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
     use tokio::task::JoinHandle;
@@ -63,7 +64,7 @@ mod tests {
 
     /// An agent that replies to each stream's four bytes in reverse.
     fn reversing(end: DuplexStream) -> JoinHandle<Result<(), yamux::ConnectionError>> {
-        tokio::spawn(accept(end, |mut stream| {
+        tokio::spawn(accept(end, Uplink::Unmetered, |mut stream| {
             tokio::spawn(async move {
                 let mut got = [0; 4];
                 if stream.read_exact(&mut got).await.is_ok() {
@@ -117,6 +118,26 @@ mod tests {
         assert!(ended.unwrap_err().to_string().contains("no data from the other end"));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn metered_tunnel_times_out_after_two_to_three_minutes() {
+        let (server_end, _silent_agent) = tokio::io::duplex(64 * 1024);
+        let (agent_end, _silent_server) = tokio::io::duplex(64 * 1024);
+        let started = Instant::now();
+
+        let server = async {
+            Tunnels::default().serve_over("edge".into(), server_end, Uplink::Metered).await;
+            started.elapsed()
+        };
+        let agent = async {
+            accept(agent_end, Uplink::Metered, drop).await.unwrap_err();
+            started.elapsed()
+        };
+
+        for silence in <[Duration; 2]>::from(tokio::join!(server, agent)) {
+            assert!((115..=180).contains(&silence.as_secs()), "{silence:?}");
+        }
+    }
+
     #[tokio::test]
     async fn reconnect_closes_the_previous_tunnel() {
         let tunnels = Tunnels::default();
@@ -142,7 +163,7 @@ mod tests {
         let (server_end, agent_end) = tokio::io::duplex(64 * 1024);
         let tunnels = Tunnels::default();
         let _served = serve(&tunnels, server_end);
-        let _agent = tokio::spawn(accept(agent_end, |mut stream| {
+        let _agent = tokio::spawn(accept(agent_end, Uplink::Unmetered, |mut stream| {
             tokio::spawn(async move {
                 stream.write_all(b"hi").await.unwrap();
                 // Keep the stream open until the server closes it.
@@ -173,7 +194,7 @@ mod tests {
         let (mut server_end, agent_end) = tokio::io::duplex(1024);
         let (told, heard) = tokio::sync::oneshot::channel();
         let mut told = Some(told);
-        let _agent = tokio::spawn(accept(agent_end, move |stream| {
+        let _agent = tokio::spawn(accept(agent_end, Uplink::Unmetered, move |stream| {
             let (mut input, mut output) = tokio::io::split(stream);
             tokio::spawn(async move { while output.write_all(&[0; 4096]).await.is_ok() {} });
             let told = told.take().unwrap();

@@ -441,6 +441,7 @@ mod start {
                 usage_sample_interval: USAGE_SAMPLE_INTERVAL,
                 is_upgrade_trial: false,
                 network_external_ip: false,
+                uplink: objects::nodes::uplink::Uplink::Unmetered,
             };
             Self::launch(config, client, informers, runtime, net, options, stop).await
         }

@@ -11,6 +11,7 @@ use client::Scope;
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use net::cni::Cni;
+use objects::nodes::uplink::{METERED_LEASE_DURATION, METERED_LEASE_RENEWAL, Uplink};
 use runtime::spec::LogLimits;
 use rustls::SupportedCipherSuite;
 
@@ -139,6 +140,22 @@ impl Default for Timing {
             lease_renewal: Duration::from_secs(10),
             status_refresh: Duration::from_secs(300),
             pressure_check: Duration::from_secs(10),
+        }
+    }
+}
+
+impl Timing {
+    /// The default intervals for the kind of link.
+    #[doc(hidden)]
+    pub fn over(uplink: Uplink) -> Self {
+        match uplink {
+            Uplink::Unmetered => Self::default(),
+            Uplink::Metered => Self {
+                lease_duration: METERED_LEASE_DURATION,
+                lease_renewal: METERED_LEASE_RENEWAL,
+                status_refresh: Duration::from_secs(3600),
+                ..Self::default()
+            },
         }
     }
 }

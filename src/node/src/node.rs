@@ -87,6 +87,8 @@ pub struct LaunchOptions {
     pub is_upgrade_trial: bool,
     /// `--network-external-ip`
     pub network_external_ip: bool,
+    /// On a metered link, the node neither sends nor receives probes.
+    pub uplink: objects::nodes::uplink::Uplink,
     /// Overrides the thresholds in [`NodeConfig::eviction`].
     pub eviction_hard: crate::EvictionThresholds,
 }
@@ -182,7 +184,7 @@ impl Node {
             begin(what, *task);
         }
         // It comes first, so that no table includes a peer that was dead before the restart.
-        crate::network::peer_liveness::start(&subsystems.network);
+        crate::network::peer_liveness::start(&subsystems.network, options.uplink);
         crate::network::ingress::start(&subsystems.ingress);
         crate::network::services::spawn(&subsystems.services);
         crate::network::load_balancers::start(&subsystems.load_balancers);

@@ -5,6 +5,8 @@
 #[doc(hidden)]
 pub mod claims;
 mod rejection;
+#[doc(hidden)]
+pub mod uplink;
 
 use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 

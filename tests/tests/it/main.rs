@@ -41,6 +41,7 @@ mod layering;
 mod leader_election;
 mod manual;
 mod memory_limits;
+mod metered_link;
 mod namespace_restore;
 mod node_certificates;
 mod node_conflicts;

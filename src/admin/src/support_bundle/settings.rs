@@ -31,7 +31,8 @@ const SHOWN: &str = "advertise-address agent-certificate-life anonymous-auth api
     encryption-provider-config etcd-listen event-ttl fast-failover flannel-backend flannel-iface gpu-config \
     helm-job-image history https-listen-port iface image-gc-high-threshold image-gc-low-threshold \
     image-pull-credentials-verification-policy insecure-skip-verify kube-reserved load-balancer-pool log log-format \
-    max-pods network network-external-ip no-offline-start no-proxy node-external-ip node-ip node-label node-monitor-grace-period node-name \
+    max-pods metered-link network network-external-ip no-offline-start no-proxy node-external-ip node-ip node-label \
+    node-monitor-grace-period node-name \
     node-taint oidc-groups-claim oidc-groups-prefix oidc-signing-algs oidc-username-claim oidc-username-prefix \
     pod-max-pids registries release-key runtime-handler-alias s3 s3-bucket s3-bucket-lookup s3-config-secret \
     s3-endpoint-ca s3-folder s3-insecure s3-part-size s3-region s3-timeout selinux service-cidr service-node-port-range \

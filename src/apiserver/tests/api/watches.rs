@@ -104,6 +104,29 @@ async fn initial_events_end_with_a_bookmark() {
 }
 
 #[tokio::test]
+async fn only_a_metered_watch_omits_node_heartbeats() {
+    let server = Server::start().await;
+    let admin = server.admin();
+    admin.create("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await;
+    let metered = admin.with(&[("rk-metered-link", "true")]);
+    let mut all = Events::open_at(&admin, "/api/v1/nodes?watch=1").await;
+    let mut quiet = Events::open_at(&metered, "/api/v1/nodes?watch=1").await;
+    all.expect("ADDED", "n").await;
+    quiet.expect("ADDED", "n").await;
+
+    for (second, ready, is_heartbeat) in [(1, "True", false), (2, "True", true), (3, "False", false)] {
+        let time = format!("2026-01-01T00:00:0{second}Z");
+        let patch = json!({"status": {"conditions": [{"type": "Ready", "status": ready, "lastHeartbeatTime": time}]}});
+        assert_eq!(admin.patch("/api/v1/nodes/n/status", "application/merge-patch+json", patch).await.0, 200);
+
+        let event = all.expect("MODIFIED", "n").await;
+        if !is_heartbeat {
+            assert_eq!(quiet.expect("MODIFIED", "n").await, event);
+        }
+    }
+}
+
+#[tokio::test]
 async fn watch_ends_after_its_timeout() {
     let server = Server::start().await;
     let admin = server.admin();

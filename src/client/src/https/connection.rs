@@ -11,6 +11,7 @@ use hyper::client::conn::{TrySendError, http2};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kube::client::Body;
+use objects::nodes::uplink::Uplink;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::LinkError;
@@ -23,6 +24,9 @@ const CONNECTION_WINDOW: u32 = 8 << 20;
 /// while no request or watch is open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than the interval of a metered node's Lease renewals, so that a working connection needs no pings.
+const METERED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(35);
+const METERED_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 const READYZ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The `:authority` of every request, regardless of the server.
@@ -53,7 +57,12 @@ where
 }
 
 impl Link {
-    pub(super) async fn open(dialer: &Dialer, server: &str) -> Result<Self, LinkError> {
+    pub(super) async fn open(dialer: &Dialer, server: &str, uplink: Uplink) -> Result<Self, LinkError> {
+        let (keepalive_interval, keepalive_timeout) = match uplink {
+            Uplink::Unmetered => (KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT),
+            Uplink::Metered => (METERED_KEEPALIVE_INTERVAL, METERED_KEEPALIVE_TIMEOUT),
+        };
+
         let unreachable = |source| LinkError::Unreachable { server: server.to_owned(), source };
         let stream = dialer.dial(server).await.map_err(unreachable)?;
         let end = CancellationToken::new();
@@ -63,8 +72,8 @@ impl Link {
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_interval(keepalive_interval)
+            .keep_alive_timeout(keepalive_timeout)
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|source| LinkError::Broken { server: server.to_owned(), source })?;

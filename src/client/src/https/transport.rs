@@ -16,6 +16,7 @@ use futures::stream::FuturesUnordered;
 use http::{HeaderValue, Request, Response, header};
 use hyper::body::Incoming;
 use kube::client::Body;
+use objects::nodes::uplink::Uplink;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tower::BoxError;
@@ -52,6 +53,7 @@ struct Shared {
     servers: ServerList,
     dialer: Dialer,
     authorization: Option<HeaderValue>,
+    uplink: Uplink,
     current: Mutex<Option<Current>>,
     /// Locked during a connection attempt.
     reconnect: tokio::sync::Mutex<ReconnectBackoff>,
@@ -88,10 +90,10 @@ impl RetryableRequest {
 }
 
 impl Transport {
-    pub(super) fn new(servers: ServerList, dialer: Dialer, authorization: Option<HeaderValue>) -> Self {
+    pub(super) fn new(servers: ServerList, dialer: Dialer, authorization: Option<HeaderValue>, uplink: Uplink) -> Self {
         let reconnect = ReconnectBackoff { backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), not_before: None };
         let (current, reconnect) = (Mutex::default(), tokio::sync::Mutex::new(reconnect));
-        Self { shared: Arc::new(Shared { servers, dialer, authorization, current, reconnect }) }
+        Self { shared: Arc::new(Shared { servers, dialer, authorization, uplink, current, reconnect }) }
     }
 
     pub(super) async fn send(self, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
@@ -215,7 +217,7 @@ impl Shared {
     }
 
     async fn attempt(&self, server: String) -> Result<Link, LinkError> {
-        let opened = Link::open(&self.dialer, &server).await;
+        let opened = Link::open(&self.dialer, &server, self.uplink).await;
         if opened.is_err() {
             self.servers.mark_failed(&server);
         }

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use objects::nodes::is_ready;
+use objects::nodes::uplink::METERED_LEASE_DURATION;
 use objects::pods::CachedPod;
 use tokio::time::Instant;
 
@@ -28,6 +29,13 @@ pub(super) fn is_unknown(node: &Node) -> bool {
 
 pub(super) fn renewal(lease: &Lease) -> Option<Timestamp> {
     lease.spec.as_ref()?.renew_time.as_ref().map(|t| t.0)
+}
+
+/// Whether the Lease has the long duration of a node on a metered link.
+fn is_metered(lease: &Lease) -> bool {
+    let seconds = lease.spec.as_ref().and_then(|spec| spec.lease_duration_seconds).unwrap_or_default();
+
+    u64::try_from(seconds).is_ok_and(|seconds| seconds >= METERED_LEASE_DURATION.as_secs())
 }
 
 fn heartbeat(node: &Node) -> Option<Timestamp> {
@@ -82,7 +90,16 @@ impl NodeHealthMap {
         }
     }
 
-    pub(super) fn observe(&mut self, node: &Node, renewal: Option<Timestamp>, now: Instant) -> (Liveness, Transition) {
+    /// A node can extend only its own grace period, and only to a fixed value.
+    fn grace_of(&self, node: &Node, lease: Option<&Lease>) -> Duration {
+        let has_reported = conditions_of(node).iter().any(|condition| condition.type_ == "Ready");
+        let grace = if has_reported { self.grace } else { STARTUP_GRACE };
+
+        if lease.is_some_and(is_metered) { grace.max(METERED_LEASE_DURATION) } else { grace }
+    }
+
+    pub(super) fn observe(&mut self, node: &Node, lease: Option<&Lease>, now: Instant) -> (Liveness, Transition) {
+        let renewal = lease.and_then(renewal);
         let name = node.metadata.name.clone().unwrap_or_default();
         let uid = node.metadata.uid.clone().unwrap_or_default();
         let (heartbeat, ready) = (heartbeat(node), is_ready(node));
@@ -98,7 +115,7 @@ impl NodeHealthMap {
         if !known {
             self.nodes.insert(name.clone(), fresh);
         }
-        let grace = if conditions_of(node).iter().any(|c| c.type_ == "Ready") { self.grace } else { STARTUP_GRACE };
+        let grace = self.grace_of(node, lease);
         let Some(entry) = self.nodes.get_mut(&name).filter(|_| known) else {
             return (Liveness::Alive { check_in: grace }, Transition::Registered);
         };
@@ -175,7 +192,9 @@ pub(super) fn not_ready(pod: &CachedPod, now: Timestamp) -> Option<CachedPod> {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::coordination::v1::LeaseSpec;
     use k8s_openapi::api::core::v1::NodeStatus;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 
     use super::*;
     use crate::pods;
@@ -196,17 +215,50 @@ mod tests {
         node
     }
 
+    fn lease(renewed_at: i64, duration_seconds: i32) -> Lease {
+        let spec = LeaseSpec {
+            renew_time: Some(MicroTime(at(renewed_at))),
+            lease_duration_seconds: Some(duration_seconds),
+            ..LeaseSpec::default()
+        };
+
+        Lease { spec: Some(spec), ..Lease::default() }
+    }
+
+    #[test]
+    fn metered_node_has_a_longer_but_bounded_grace_period() {
+        let node = node(&[("Ready", "True")]);
+        let start = Instant::now();
+
+        // The configured grace period, the duration of the Lease, and the node's grace period.
+        for (configured, declared, expected) in
+            [(50, 120, 120), (20, 120, 120), (300, 120, 300), (50, i32::MAX, 120), (20, 40, 20), (50, -200, 50)]
+        {
+            let mut sightings = NodeHealthMap::new(Duration::from_secs(configured));
+            let lease = lease(0, declared);
+            let deadline = start + Duration::from_secs(expected);
+            let second = Duration::from_secs(1);
+            sightings.observe(&node, Some(&lease), start);
+
+            let (before, _) = sightings.observe(&node, Some(&lease), deadline - second);
+            let (after, _) = sightings.observe(&node, Some(&lease), deadline);
+
+            assert_eq!(before, Liveness::Alive { check_in: second }, "{configured} {declared}");
+            assert_eq!(after, Liveness::Unresponsive, "{configured} {declared}");
+        }
+    }
+
     #[test]
     fn lease_renewal_counts_despite_clock_skew() {
         let (mut sightings, start) = (NodeHealthMap::new(GRACE), Instant::now());
         let node = node(&[("Ready", "True")]);
-        let first = sightings.observe(&node, Some(at(5_000)), start);
+        let first = sightings.observe(&node, Some(&lease(5_000, 40)), start);
         assert_eq!(first, (Liveness::Alive { check_in: GRACE }, Transition::Registered));
         let later = start + Duration::from_secs(30);
         sightings.renewed("n", Some(at(10)), later);
-        let (verdict, _) = sightings.observe(&node, Some(at(10)), start + Duration::from_secs(60));
+        let (verdict, _) = sightings.observe(&node, Some(&lease(10, 40)), start + Duration::from_secs(60));
         assert_eq!(verdict, Liveness::Alive { check_in: GRACE - Duration::from_secs(30) });
-        let (verdict, _) = sightings.observe(&node, Some(at(10)), later + GRACE);
+        let (verdict, _) = sightings.observe(&node, Some(&lease(10, 40)), later + GRACE);
         assert_eq!(verdict, Liveness::Unresponsive);
     }
 

@@ -1,6 +1,7 @@
 //! The agent's end of a tunnel: accepts the streams that the server opens.
 
 use super::{deadlock_guard, keepalive, yamux_config};
+use objects::nodes::uplink::Uplink;
 use std::future::poll_fn;
 use std::task::Poll;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -9,11 +10,13 @@ use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt, TokioAsyncReadCompat
 /// Passes each stream to `handle` until the connection closes or times out.
 pub(crate) async fn accept(
     connection: impl AsyncRead + AsyncWrite + Unpin + Send,
+    uplink: Uplink,
     mut handle: impl FnMut(Compat<yamux::Stream>) + Send,
 ) -> Result<(), yamux::ConnectionError> {
     let (connection, mut pulse) = keepalive::monitor(connection.compat());
     let (connection, relief) = deadlock_guard::guard(connection);
     let mut connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Server);
+    pulse = pulse.over(uplink);
     loop {
         let next = poll_fn(|context| {
             loop {

@@ -40,9 +40,10 @@ fn serve_with(caller: ClientFactory, node: Arc<dyn NodeAgent>) -> TunnelFn {
     Arc::new(move |server| {
         let (caller, node) = (caller.clone(), node.clone());
         Box::pin(async move {
-            let connection = caller(&server)?.upgrade(PATH, PROTOCOL).await?;
+            let client = caller(&server)?;
+            let connection = client.upgrade(PATH, PROTOCOL).await?;
             tracing::info!(%server, "opened the node's tunnel to a server");
-            agent::accept(connection, |stream| {
+            agent::accept(connection, client.uplink(), |stream| {
                 let node = node.clone();
                 tokio::spawn(async move { node.serve_kubelet_api(Box::new(stream)).await });
             })

@@ -2,8 +2,10 @@
 //!
 //! After a link or power failure, TCP would retransmit for 15 minutes while requests hang. Each end therefore polls
 //! yamux regularly, which makes it ping every 10 s, and closes the tunnel if it receives nothing for [`IDLE_TIMEOUT`].
+//! On a metered link, the ends poll yamux less often and wait longer.
 
 use futures::{AsyncRead, AsyncWrite};
+use objects::nodes::uplink::Uplink;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,6 +19,10 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 /// How often the connection is woken to ping and check. All connections tick together, so more tunnels cause no more
 /// wake-ups.
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
+/// TCP keepalives, which are smaller than pings, keep NAT mappings open between the ticks.
+const METERED_TICK_INTERVAL: Duration = Duration::from_secs(60);
+/// Longer than a tick plus yamux's ping interval. It is noticed at the next tick, so within three minutes.
+const METERED_IDLE_TIMEOUT: Duration = Duration::from_secs(115);
 static FIRST_TICK: OnceLock<Instant> = OnceLock::new();
 
 /// When data last arrived, in milliseconds since `start`.
@@ -46,13 +52,21 @@ pub(super) struct MonitoredStream<T> {
 pub(super) struct IdleMonitor {
     last_read: LastRead,
     beat: Interval,
+    timeout: Duration,
 }
 
 pub(super) fn monitor<T>(inner: T) -> (MonitoredStream<T>, IdleMonitor) {
     let last_read = LastRead { start: Instant::now(), last: Arc::default() };
-    let mut beat = tokio::time::interval_at(next_tick(Instant::now()), TICK_INTERVAL);
-    beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    (MonitoredStream { inner, last_read: last_read.clone() }, IdleMonitor { last_read, beat })
+    let stream = MonitoredStream { inner, last_read: last_read.clone() };
+
+    (stream, IdleMonitor { last_read, beat: ticks(TICK_INTERVAL), timeout: IDLE_TIMEOUT })
+}
+
+fn ticks(interval: Duration) -> Interval {
+    let mut ticks = tokio::time::interval_at(next_tick(Instant::now()), interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
+    ticks
 }
 
 fn next_tick(now: Instant) -> Instant {
@@ -62,10 +76,18 @@ fn next_tick(now: Instant) -> Instant {
 }
 
 impl IdleMonitor {
+    /// Adapts the intervals to the agent's link. Either end responds to pings at once, so the ends need not agree.
+    pub(super) fn over(self, uplink: Uplink) -> Self {
+        match uplink {
+            Uplink::Unmetered => self,
+            Uplink::Metered => Self { beat: ticks(METERED_TICK_INTERVAL), timeout: METERED_IDLE_TIMEOUT, ..self },
+        }
+    }
+
     /// Ready once the peer has timed out. Wakes the caller on every tick, so that it polls yamux.
     pub(super) fn poll_lost(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         while self.beat.poll_tick(context).is_ready() {}
-        match self.last_read.silent_for() >= IDLE_TIMEOUT {
+        match self.last_read.silent_for() >= self.timeout {
             true => {
                 Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "tunnel timed out: no data from the other end"))
             }

@@ -6,6 +6,7 @@ use super::stream_limits::{StreamLimiter, StreamPermit};
 use super::yamux_config;
 use apiserver::User;
 use futures::channel::oneshot;
+use objects::nodes::uplink::Uplink;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -70,6 +71,17 @@ impl Tunnels {
 
     /// Drives the tunnel of `node` over `connection` until it ends.
     pub async fn serve(&self, node: String, connection: impl AsyncRead + AsyncWrite + Unpin + Send) {
+        self.serve_over(node, connection, Uplink::Unmetered).await;
+    }
+
+    /// Like [`Self::serve`], with the keep-alive intervals for the node's link.
+    #[doc(hidden)]
+    pub async fn serve_over(
+        &self,
+        node: String,
+        connection: impl AsyncRead + AsyncWrite + Unpin + Send,
+        uplink: Uplink,
+    ) {
         let (sender, requests) = mpsc::channel(16);
         let replaced = CancellationToken::new();
         let tunnel = Tunnel { requests: sender.clone(), limiter: Arc::default(), replaced: replaced.clone() };
@@ -81,6 +93,7 @@ impl Tunnels {
         let (connection, pulse) = keepalive::monitor(connection.compat());
         let (connection, relief) = deadlock_guard::guard(connection);
         let connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Client);
+        let pulse = pulse.over(uplink);
         let ended = replaced.run_until_cancelled(drive(connection, (pulse, relief), requests)).await.unwrap_or(Ok(()));
         self.forget(&node, &sender);
         tracing::info!(%node, error = ended.err().map(tracing::field::display), "node disconnected from its tunnel to \

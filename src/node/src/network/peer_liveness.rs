@@ -1,5 +1,7 @@
 //! Finds dead peers with [`net::Prober`], so that Services, the Ingress proxy and pool addresses can avoid them. It needs
 //! only the Node objects, which may come from the offline cache. The result is local and changes no API object.
+//!
+//! A node on a metered link neither sends nor receives probes. Only the control plane detects its failure.
 
 mod addresses;
 pub(crate) mod condition;
@@ -20,6 +22,7 @@ use exposition::Exposition;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{Patch, PatchParams};
 use net::{PROBE_PORT, ProbeKey, Prober};
+use objects::nodes::uplink::Uplink;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,7 +30,8 @@ use tokio::time::Instant;
 pub(crate) use self::addresses::PeerAddresses;
 use self::condition::Outages;
 pub(crate) use self::dead_peers::DeadPeers;
-use self::targets::{KEY_ANNOTATION, MonitoredPeer, ProbePath};
+pub(crate) use self::targets::is_metered;
+use self::targets::{MonitoredPeer, ProbePath};
 use crate::network::node_changes::{NodeView, affects_readiness};
 use crate::network::{NetworkContext, cluster_cidrs, sleep, validated_cidrs};
 
@@ -61,7 +65,7 @@ impl PeerLiveness {
 }
 
 /// Probes the peers until the node stops. The dead peers of the previous process are published before this returns.
-pub(crate) fn start(context: &Arc<NetworkContext>) {
+pub(crate) fn start(context: &Arc<NetworkContext>, uplink: Uplink) {
     let directory = &context.net.config().state_dir;
     let key = match ProbeKey::open(&directory.join(KEY_FILE)) {
         Ok(key) => key,
@@ -75,6 +79,7 @@ pub(crate) fn start(context: &Arc<NetworkContext>) {
         context: Arc::clone(context),
         liveness: context.peer_liveness.clone(),
         dead: std::fs::read_to_string(&file).unwrap_or_default().lines().map(str::to_owned).collect(),
+        uplink,
         key,
         file,
         prober: None,
@@ -85,16 +90,17 @@ pub(crate) fn start(context: &Arc<NetworkContext>) {
     monitor.configure(&context.node.list());
     monitor.publish();
     let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
-    let work = async move { tokio::join!(monitor.run(), publish_key(&context, &public_key)) };
+    let work = async move { tokio::join!(monitor.run(), publish_key(&context, &public_key, uplink)) };
     tasks.spawn(stop.run_until_cancelled_owned(Box::pin(work)));
 }
 
 struct Monitor {
     context: Arc<NetworkContext>,
     liveness: PeerLiveness,
+    uplink: Uplink,
     key: ProbeKey,
     file: PathBuf,
-    /// `None` until the node has an address to probe from.
+    /// `None` until the node has an address to probe from, and always on a metered link.
     prober: Option<Prober>,
     peers: BTreeMap<String, MonitoredPeer>,
     /// The names that were last published and saved.
@@ -164,7 +170,8 @@ impl Monitor {
 
     /// Applies this node's current address and the current Node objects.
     fn configure(&mut self, nodes: &[Arc<NodeObject>]) {
-        let address = self.own_ip().map(|ip| SocketAddr::new(ip, PROBE_PORT));
+        let probe_ip = self.own_ip().filter(|_| self.uplink == Uplink::Unmetered);
+        let address = probe_ip.map(|ip| SocketAddr::new(ip, PROBE_PORT));
         if self.prober.as_ref().map(Prober::address) != address {
             self.prober = address.and_then(|address| self.bind(address));
         }
@@ -176,7 +183,8 @@ impl Monitor {
         let targets = self.peers.values().map(|peer| peer.target.clone());
         context.peer_addresses.send_if_modified(|known| known.update(self.own_ip(), &self.key, targets));
         if let Some(prober) = &mut self.prober {
-            prober.set_targets(self.peers.values().map(|peer| peer.target.clone()), &self.dead);
+            let probed = self.peers.values().filter(|peer| peer.uplink == Uplink::Unmetered);
+            prober.set_targets(probed.map(|peer| peer.target.clone()), &self.dead);
         }
     }
 
@@ -253,13 +261,13 @@ fn affects_probes(change: &Change<NodeObject>) -> bool {
 }
 
 /// Keeps the public key in this node's annotation. Peers start probing when they see it, so the network comes first.
-async fn publish_key(context: &NetworkContext, key: &str) {
+async fn publish_key(context: &NetworkContext, key: &str, uplink: Uplink) {
     if context.health.subscribe().wait_for(|health| health.network_ready).await.is_err() {
         return;
     }
     let (api, name) = (Api::<NodeObject>::all(context.client.clone()), &context.config.name);
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {KEY_ANNOTATION: key}}}));
-    while context.node.until("", name, |node| targets::published_key(node) != Some(key)).await {
+    let patch = Patch::Merge(json!({"metadata": {"annotations": targets::key_annotations(key, uplink)}}));
+    while context.node.until("", name, |node| targets::published_key(node) != Some((key, uplink))).await {
         if let Err(error) = api.patch(name, &PatchParams::default(), &patch).await {
             tracing::debug!(error = %format_error(&error), "cannot publish the probe key; retrying");
         }

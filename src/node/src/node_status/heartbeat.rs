@@ -106,6 +106,9 @@ fn renew<'a>(
     mut lease: Lease,
 ) -> impl Future<Output = Result<Lease, kube::Error>> + 'a {
     lease.spec = Some(spec(context, lease.spec.take()));
+    // The server keeps the stored entries. They would be almost half of the request.
+    lease.metadata.managed_fields = None;
+
     async move { api.replace(&context.config.name, &PostParams::default(), &lease).await }
 }
 

@@ -198,6 +198,7 @@ impl TestHost {
             eviction_hard: Default::default(),
             is_upgrade_trial: false,
             network_external_ip: false,
+            uplink: objects::nodes::uplink::Uplink::Unmetered,
             launcher,
             runtime_handler_aliases: Vec::new(),
             usage_sample_interval: USAGE_SAMPLE_INTERVAL,

@@ -5,6 +5,7 @@ use super::server_url;
 use crate::cli::agent::AgentArgs;
 use anyhow::Context;
 use membership::options::AgentOptions;
+use objects::nodes::uplink::{METERED_LEASE_RENEWAL, Uplink};
 use std::path::PathBuf;
 
 #[derive(Debug, Clone)]
@@ -18,8 +19,13 @@ pub(crate) struct AgentConfig {
 
 impl AgentConfig {
     pub(crate) fn resolve(args: AgentArgs) -> anyhow::Result<Self> {
-        let AgentArgs { node, server } = args;
-        let (node, token) = resolve_node(node)?;
+        let AgentArgs { node, server, metered_link } = args;
+        let (mut node, token) = resolve_node(node)?;
+        if metered_link {
+            node.uplink = Uplink::Metered;
+            node.timings.node_lease_renewal = METERED_LEASE_RENEWAL;
+        }
+
         let mut servers = Vec::new();
         for url in &server {
             let url = server_url(url)?;

@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use membership::network_settings::ClusterNetwork;
 use membership::token_file;
 use node::{ImageGc, ImageVerification};
+use objects::nodes::uplink::Uplink;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -31,6 +32,8 @@ pub(crate) struct NodeConfig {
     /// At most one per IP family.
     pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) network_external_ip: bool,
+    /// Only an agent can be on a metered link.
+    pub(crate) uplink: Uplink,
     pub(crate) selinux: bool,
     /// The WireGuard listen port, if WireGuard is the pod network backend.
     pub(crate) wireguard_port: u16,
@@ -155,6 +158,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         address_source,
         external_ips: AddressPair::last(node_external_ip).all(),
         network_external_ip,
+        uplink: Uplink::Unmetered,
         selinux,
         wireguard_port,
         data_dir,

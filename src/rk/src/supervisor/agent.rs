@@ -25,6 +25,7 @@ use membership::tunnel::connections::{self, ClientFactory, TunnelFn};
 use node::http::kubelet_port::ServingCertIssuer;
 use node::offline::Store;
 use node::{LeaseCheck, RegistrationError, StartError};
+use objects::nodes::uplink::Uplink;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,12 +88,13 @@ async fn run_node(
 ) -> anyhow::Result<ExitAction> {
     let presented = RotatingClientCert::new(&membership.client)?;
     let stop = CancellationToken::new();
-    let client = client::https(HttpsConfig {
+    let https = HttpsConfig {
         servers: servers.clone(),
         ca_pem: membership.ca_pem.clone().into_bytes(),
         credentials: Credentials::Changing(presented.clone()),
         by_name: true,
-    })?;
+    };
+    let client = client::https::https_over(https, config.node.uplink)?;
     let store = open_offline_cache(&config);
     let informers =
         Informers::with_offline_cache(client.clone(), store.clone().map(|store| OfflineCache::new(Arc::new(store))));
@@ -112,7 +114,8 @@ async fn run_node(
     crate::process::notify::ready();
     worker.runtime.images().share_with(registry_mirror::peers(caller(&membership, &presented), servers.clone()));
     worker.node.serve_kubelet_port(ServingCertIssuer::ControlPlane(membership.ca_pem.clone()));
-    let serving = after_gate(&gate, connections::serve(caller(&membership, &presented), worker.node.clone()));
+    let tunnel_client = over(config.node.uplink, caller(&membership, &presented));
+    let serving = after_gate(&gate, connections::serve(tunnel_client, worker.node.clone()));
     tokio::spawn(upgrade_worker(machine, &worker.node, &servers, caller(&membership, &presented)).run(stop.clone()));
     let own = watch::Sender::new(config.node.ip);
     tokio::spawn(address::follow(
@@ -227,6 +230,10 @@ async fn detect_address(config: &mut AgentConfig) {
 fn caller(membership: &Membership, presented: &Arc<RotatingClientCert>) -> ClientFactory {
     let (ca_pem, identity) = (membership.ca_pem.clone(), presented.clone());
     Arc::new(move |server| Ok(HttpsClient::new(server, verified_tls(&ca_pem, Some(&identity))?).by_name()))
+}
+
+fn over(uplink: Uplink, caller: ClientFactory) -> ClientFactory {
+    Arc::new(move |server| Ok(caller(server)?.over(uplink)))
 }
 
 /// Starts the node. If its certificate is rejected, tries to rejoin and returns `None`, so that the agent restarts with

@@ -118,6 +118,7 @@ fn launch_options(config: &NodeConfig, eviction: &kubelet::EvictionSettings) -> 
         usage_sample_interval: config.timings.usage_sample,
         is_upgrade_trial: membership::members::data_formats::is_trial(),
         network_external_ip: config.network_external_ip,
+        uplink: config.uplink,
     })
 }
 
@@ -216,7 +217,7 @@ pub(crate) async fn start(
         image_verification: config.image_verification.clone(),
         image_gc: config.image_gc.clone(),
         history: config.history,
-        timing: node::Timing { lease_renewal: config.timings.node_lease_renewal, ..node::Timing::default() },
+        timing: node::Timing { lease_renewal: config.timings.node_lease_renewal, ..node::Timing::over(config.uplink) },
         version: host::version(),
         unfit: config.preflight_errors.clone(),
         mark: Some(check::mark(&config.check_options())),

@@ -26,6 +26,7 @@ use membership::tunnel::server::Tunnels;
 use membership::{tunnel, witness};
 use node::network::policies::admin_policy_stream::PATH as POLICIES_PATH;
 use node::network::policies::pod_index::PATH as PODS_PATH;
+use objects::nodes::uplink::{METERED_HEADER, Uplink};
 use pki::leaf::SERVER_USER;
 use runtime::images::PEERS_PATH;
 use serde::Serialize;
@@ -302,12 +303,13 @@ impl Routes {
             return status_response(StatusCode::UPGRADE_REQUIRED, "a tunnel requires the header Upgrade: rk-tunnel/1");
         }
         let (tunnels, joins) = (self.tunnels.clone(), self.joins.clone());
+        let uplink = Uplink::metered_if(request.headers().contains_key(METERED_HEADER));
         let connection = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
             match connection.await {
                 Ok(connection) => tokio::select! {
                     () = async { joins.mark_registered(&node).await; std::future::pending().await } => {}
-                    () = tunnels.serve(node.clone(), TokioIo::new(connection)) => {}
+                    () = tunnels.serve_over(node.clone(), TokioIo::new(connection), uplink) => {}
                     () = joins.exclusions.wait_until_excluded(&node) => tracing::info!(%node, "closed the tunnel of an excluded node"),
                 },
                 Err(error) => tracing::debug!(%node, %error, "cannot open the tunnel"),

@@ -13,6 +13,7 @@ use futures::stream;
 use http::{HeaderValue, Response, header::CONTENT_TYPE};
 use objects::{
     field::{Errors, Path},
+    nodes::uplink::METERED_HEADER,
     status::{Qualified, Status},
 };
 use storage::Revision;
@@ -37,12 +38,15 @@ use crate::{
         negotiate::{self, Encoding},
     },
     verbs::{
+        managed_fields,
         request_context::RequestContext,
         watch_encoder::{EventType, WatchEncoder},
     },
 };
 
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+/// Shorter than the compaction interval, so that an agent on a metered link can still resume after a brief outage.
+const METERED_BOOKMARK_INTERVAL: Duration = Duration::from_secs(180);
 /// The number of changes to read from the history at once.
 const BATCH_SIZE: usize = 256;
 /// The batch size with a conversion webhook. Changes that do not fit a chunk are converted again for the next.
@@ -59,6 +63,8 @@ struct WatchOptions {
     bookmarks: bool,
     initial_end: bool,
     lifetime: Duration,
+    /// Whether the client is an agent on a metered link.
+    is_metered: bool,
 }
 
 enum WatchStart {
@@ -83,7 +89,8 @@ impl WatchOptions {
             Some(version) => WatchStart::Revision(version.parse().map_err(|_| invalid_version(version))?),
         };
         let lifetime = lifetime(query.integer("timeoutSeconds")?);
-        Ok(WatchOptions { from, bookmarks, initial_end: initial == Some(true) && bookmarks, lifetime })
+        let is_metered = call.headers().contains_key(METERED_HEADER);
+        Ok(WatchOptions { from, bookmarks, initial_end: initial == Some(true) && bookmarks, lifetime, is_metered })
     }
 }
 
@@ -179,6 +186,9 @@ struct Watcher {
     resource: Arc<Resource>,
     deadline: Instant,
     bookmark: Option<Instant>,
+    bookmark_interval: Duration,
+    /// Whether to omit updates of Nodes that change only heartbeat times.
+    skips_heartbeats: bool,
     /// Whether the bookmark or the deadline is due.
     due: bool,
     /// Fires at the next bookmark or the deadline. It and `stopped` stay registered between events.
@@ -204,6 +214,7 @@ impl Watcher {
     ) -> Watcher {
         let now = Instant::now();
         let filter = selection.watch_filter(scope.namespace);
+        let bookmark_interval = if options.is_metered { METERED_BOOKMARK_INTERVAL } else { BOOKMARK_INTERVAL };
         let mut watcher = Watcher {
             // Subscribe before reading, so that no change is missed.
             subscription: cache.subscribe(filter.as_ref().map(|(by, value)| (*by, value.as_str()))),
@@ -219,7 +230,9 @@ impl Watcher {
             prefix: scope.resource.prefix().to_owned(),
             resource: scope.resource.clone(),
             deadline: now + options.lifetime,
-            bookmark: options.bookmarks.then_some(now + BOOKMARK_INTERVAL),
+            bookmark: options.bookmarks.then_some(now + bookmark_interval),
+            bookmark_interval,
+            skips_heartbeats: options.is_metered && scope.resource.is("", "nodes"),
             due: false,
             timer: Box::pin(tokio::time::sleep_until(now + options.lifetime)),
             stopped: Box::pin(api.stop.clone().cancelled_owned()),
@@ -386,6 +399,7 @@ impl Watcher {
         let (before, after) = (change.before.as_ref().filter(ours), change.after.as_ref().filter(ours));
         match (before, after) {
             (None, Some(entry)) => self.encoder.event(out, EventType::Added, entry, entry.revision),
+            (Some(old), Some(new)) if self.skips_heartbeats && is_node_heartbeat(old, new) => {}
             (Some(_), Some(entry)) => self.encoder.event(out, EventType::Modified, entry, entry.revision),
             (Some(entry), None) => self.encoder.event(out, EventType::Deleted, entry, change.revision),
             (None, None) => {}
@@ -398,7 +412,7 @@ impl Watcher {
             // A bookmark is also sent when the watch ends, so that the client resumes from here and not from its last
             // event.
             self.encoder.bookmark(out, seen, false);
-            self.bookmark = Some(Instant::now() + BOOKMARK_INTERVAL);
+            self.bookmark = Some(Instant::now() + self.bookmark_interval);
         }
         self.done = Instant::now() >= self.deadline;
     }
@@ -421,6 +435,12 @@ impl Watcher {
             () = self.timer.as_mut() => self.due = true,
         }
     }
+}
+
+fn is_node_heartbeat(old: &CacheEntry, new: &CacheEntry) -> bool {
+    let (Ok(old), Ok(new)) = (old.decode(), new.decode()) else { return false };
+
+    managed_fields::only_heartbeats_differ(&new, &old)
 }
 
 #[cfg(test)]

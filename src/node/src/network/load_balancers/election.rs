@@ -9,7 +9,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use net::AnnouncerRole;
 use objects::load_balancers::{AnnouncerCandidates, EndpointNodes, ranked};
 
-use crate::network::peer_liveness::DeadPeers;
+use crate::network::peer_liveness::{DeadPeers, is_metered};
 
 /// The local inputs of the election.
 pub(super) struct Election<'a> {
@@ -28,10 +28,17 @@ impl Election<'_> {
         nodes: &[Arc<NodeObject>],
     ) -> BTreeMap<IpAddr, AnnouncerRole> {
         let candidates = AnnouncerCandidates::new(services, nodes, &EndpointNodes::new(services, slices));
-        let mut peers = nodes.iter().filter_map(|node| node.metadata.name.as_deref()).filter(|name| *name != self.own);
-        let is_isolated = nodes.len() > 1 && peers.all(|name| self.dead.contains_node(name));
+        let is_isolated = self.is_isolated(nodes);
         let roles = candidates.nodes.iter();
         roles.filter_map(|(ip, nodes)| Some((*ip, self.role(*ip, &ranked(nodes, *ip), is_isolated)?))).collect()
+    }
+
+    /// Whether all peers are dead. Nodes on metered links do not count, because they are not probed.
+    fn is_isolated(&self, nodes: &[Arc<NodeObject>]) -> bool {
+        let names = nodes.iter().filter(|node| !is_metered(node)).filter_map(|node| node.metadata.name.as_deref());
+        let mut peers = names.filter(|name| *name != self.own).peekable();
+
+        peers.peek().is_some() && peers.all(|name| self.dead.contains_node(name))
     }
 
     fn role(&self, ip: IpAddr, order: &[&str], is_isolated: bool) -> Option<AnnouncerRole> {
@@ -119,6 +126,17 @@ mod tests {
         assert_eq!(role(3, &[0, 1, 2], true, None), Some(Isolated));
         assert_eq!(role(0, &[1, 2, 3], false, None), Some(Isolated));
         assert_eq!(role(0, &[1, 2, 3], true, None), Some(Primary));
+    }
+
+    #[test]
+    fn metered_peer_does_not_affect_isolation() {
+        let metered = json!({"metadata": {"name": "far", "annotations": {"rk.io/metered-link-key": "key"}}});
+        let metered: Arc<NodeObject> = Arc::new(serde_json::from_value(metered).unwrap());
+        let dead = DeadPeers::new([("b".to_owned(), Vec::new())]);
+        let election = Election { own: "a", may_preempt: false, dead: &dead, previous: None };
+
+        assert!(election.is_isolated(&[node("a"), node("b"), metered.clone()]));
+        assert!(!election.is_isolated(&[node("a"), metered]));
     }
 
     #[test]

@@ -12,17 +12,24 @@ use base64::engine::general_purpose::STANDARD;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, NodeAddress};
 use net::{PROBE_PORT, ProbeTarget};
+use objects::nodes::uplink::Uplink;
+use serde_json::{Value, json};
 
 use crate::network::pod_cidrs::ValidatedCidrs;
 
 /// The Node annotation with the node's public key for probes, in base64.
-pub(super) const KEY_ANNOTATION: &str = "rk.io/probe-key";
+const KEY_ANNOTATION: &str = "rk.io/probe-key";
+/// A node on a metered link publishes its key here instead, because replicated volumes still need it. Earlier releases
+/// then find no key, so they do not probe the node either.
+const METERED_KEY_ANNOTATION: &str = "rk.io/metered-link-key";
 
 /// A peer, and the networks that are unreachable if it is dead.
 #[derive(Debug)]
 pub(super) struct MonitoredPeer {
     pub(super) target: ProbeTarget,
     pub(super) networks: Vec<IpNet>,
+    /// A peer on a metered link is not probed.
+    pub(super) uplink: Uplink,
 }
 
 /// The network over which peers are probed.
@@ -33,8 +40,24 @@ pub(super) enum ProbePath<'a> {
     NodeAddresses(IpAddr),
 }
 
-pub(super) fn published_key(node: &Node) -> Option<&str> {
-    node.metadata.annotations.as_ref()?.get(KEY_ANNOTATION).map(String::as_str)
+/// The node's key and link. The usual annotation wins, because an earlier release does not remove the other one.
+pub(super) fn published_key(node: &Node) -> Option<(&str, Uplink)> {
+    let annotations = node.metadata.annotations.as_ref()?;
+    let read = |name: &str, uplink: Uplink| Some((annotations.get(name)?.as_str(), uplink));
+
+    read(KEY_ANNOTATION, Uplink::Unmetered).or_else(|| read(METERED_KEY_ANNOTATION, Uplink::Metered))
+}
+
+/// The merge patch for a Node's annotations that publishes the key.
+pub(super) fn key_annotations(key: &str, uplink: Uplink) -> Value {
+    match uplink {
+        Uplink::Unmetered => json!({KEY_ANNOTATION: key, METERED_KEY_ANNOTATION: null}),
+        Uplink::Metered => json!({KEY_ANNOTATION: null, METERED_KEY_ANNOTATION: key}),
+    }
+}
+
+pub(crate) fn is_metered(node: &Node) -> bool {
+    matches!(published_key(node), Some((_, Uplink::Metered)))
 }
 
 /// Whether an update of a Node can change the result of [`monitored_peers`].
@@ -64,7 +87,8 @@ pub(super) fn monitored_peers(
     };
     let monitored = |node: &Arc<Node>| {
         let name = node.metadata.name.clone().filter(|name| name != own)?;
-        let public_key = STANDARD.decode(published_key(node)?).ok()?.try_into().ok()?;
+        let (key, uplink) = published_key(node)?;
+        let public_key = STANDARD.decode(key).ok()?.try_into().ok()?;
         let ips = [true, false].into_iter().filter_map(|is_ipv4| internal_ip(node, is_ipv4));
         let mut networks: Vec<IpNet> = ips.filter(is_exclusive).map(IpNet::from).collect();
         let ip = match path {
@@ -76,7 +100,7 @@ pub(super) fn monitored_peers(
             ProbePath::NodeAddresses(own) => internal_ip(node, own.is_ipv4()).filter(|ip| !egress::is_special(*ip))?,
         };
         let target = ProbeTarget { name: name.clone(), address: SocketAddr::new(ip, PROBE_PORT), public_key };
-        Some((name, MonitoredPeer { target, networks }))
+        Some((name, MonitoredPeer { target, networks, uplink }))
     };
     nodes.iter().filter_map(monitored).collect()
 }
@@ -92,8 +116,6 @@ fn internal_ip(node: &Node, is_ipv4: bool) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::network::pod_cidrs;
 
@@ -130,6 +152,22 @@ mod tests {
         damaged.metadata.annotations = Some([(KEY_ANNOTATION.to_owned(), "AAAA".to_owned())].into());
         assert!(differs(&old, &node(1, "192.0.2.11")) && !differs(&old, &old));
         assert_eq!(peers(vec![old, damaged], false), [""; 0]);
+    }
+
+    #[test]
+    fn metered_node_is_a_peer_until_an_earlier_release_publishes_the_usual_key() {
+        let unmetered = node(1, "192.0.2.11");
+        let key = STANDARD.encode([1; 32]);
+        let mut metered = unmetered.clone();
+        metered.metadata.annotations = Some([(METERED_KEY_ANNOTATION.to_owned(), key.clone())].into());
+
+        assert!(is_metered(&metered) && differs(&unmetered, &metered));
+        assert_eq!(peers(vec![metered.clone()], false), peers(vec![unmetered], false));
+
+        let mut rolled_back = metered;
+        rolled_back.metadata.annotations.get_or_insert_default().insert(KEY_ANNOTATION.to_owned(), key);
+
+        assert!(!is_metered(&rolled_back));
     }
 
     #[test]
