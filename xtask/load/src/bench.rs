@@ -15,6 +15,7 @@ mod http_load;
 mod idle;
 mod ingress;
 mod latency;
+mod link;
 mod load;
 mod machine;
 mod memory_limit;
@@ -62,6 +63,8 @@ enum Step {
     Idle,
     /// Memory of an idle agent
     Agent,
+    /// Network traffic of an idle agent, with and without --metered-link
+    Link,
     /// The smallest memory limit for a server with an Ingress and ten pods
     MemoryLimit,
     /// Memory retained after thousands of objects are created and deleted
@@ -70,7 +73,7 @@ enum Step {
     Pods,
     /// Time to start a full node's pods at once
     FullNode,
-    /// The Ingress proxy, compared with nginx and HAProxy if they are installed
+    /// The Ingress proxy, compared with nginx, HAProxy and Traefik if they are installed
     Ingress,
     /// Create, get and list throughput, compared with upstream's API server if it is installed
     Api,
@@ -117,6 +120,9 @@ pub(crate) struct Args {
     /// Seconds to let the idle cluster settle, and then to observe it
     #[arg(long, default_value_t = 60)]
     idle: u64,
+    /// Minutes to count the traffic of idle agents; 60 also includes the hourly status of a metered node
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=1440))]
+    link_minutes: u64,
     /// Number of ConfigMaps, and of pods for LIST, in the API benchmark
     #[arg(long, default_value_t = 2000)]
     objects: usize,
@@ -219,6 +225,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
         let memory = idle::agent(rk, &args.dir, Duration::from_secs(args.idle))?;
         report.add("anonymous memory of an idle agent", report::mib(memory.anonymous_kib), "MiB", Some(12.0));
     }
+    if wanted(Step::Link) {
+        link::run(rk, &args.dir, args.link_minutes, report)?;
+    }
     if wanted(Step::MemoryLimit) {
         memory_limit::run(rk, &args.dir, report)?;
     }
@@ -252,10 +261,16 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
 fn ingress(subject: &Subject, report: &mut Report) -> anyhow::Result<()> {
     progress("Ingresses");
     let measured = subject.inside(ingress::run(subject))?;
+    for phase in &measured.phases {
+        let what = format!("{}, CPU time per request, {}", phase.what, phase.server);
+        report.add(&what, ingress::cpu_microseconds_per_request(phase), "µs", None);
+    }
     report.add_phases(measured.phases);
     for what in ingress::PHASES {
         report.add_rate_ratio(what, proxies::NGINX, 1.0);
         report.add_p99_ratio(what, proxies::NGINX, 1.0);
+        report.add_rate_ratio(what, proxies::TRAEFIK, 1.0);
+        report.add_p99_ratio(what, proxies::TRAEFIK, 1.0);
     }
     report.add_size("memory of all of rk's processes before the first Ingress, PSS", measured.before_kib);
     report.add_size("… after the Ingress load", measured.after_kib);

@@ -1,5 +1,5 @@
-//! Compares rk's Ingress proxy with nginx and HAProxy, in alternating rounds with the same backend, clients and
-//! machine.
+//! Compares rk's Ingress proxy with nginx, HAProxy and Traefik, in alternating rounds with the same backend, clients
+//! and machine.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -64,7 +64,7 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     let file = folder.join("own.pem");
     fs::write(&file, own.cert_pem + &own.key_pem).context("cannot write the certificate")?;
     let task = ProxyConfig { host: subject.host(), folder: &folder, certificate: &file, backend };
-    let peers = [Peer::nginx(&task)?, Peer::haproxy(&task)?];
+    let peers = [Peer::nginx(&task)?, Peer::haproxy(&task)?, Peer::traefik(&task)?];
     let endpoints = way.open(Ports { plain: 80, tls: 443 }).await.context("rk's proxy")?;
     let mut proxies = vec![Proxy { server: Server::new(RK, processes::proxy(subject)?), endpoints }];
     for peer in peers.iter().flatten() {
@@ -75,6 +75,12 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     let memory = proxies.iter().map(|proxy| anyhow::Ok((proxy.server.name, proxy.server.memory_kib()?)));
     let after_kib = processes::memory(subject)?.total_kib();
     Ok(Measured { phases, memory: memory.collect::<anyhow::Result<_>>()?, before_kib, after_kib })
+}
+
+pub(super) fn cpu_microseconds_per_request(phase: &Phase) -> f64 {
+    let requests = u32::try_from(phase.requests).unwrap_or(u32::MAX);
+
+    phase.server_cpu_seconds * 1e6 / f64::from(requests)
 }
 
 /// Creates an Ingress, and sends it a thousand requests each over HTTP and HTTPS.

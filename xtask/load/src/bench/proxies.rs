@@ -1,4 +1,4 @@
-//! Runs Debian's nginx and HAProxy as reverse proxies for the backend, configured to do the same work as rk's proxy: the
+//! Runs nginx, HAProxy and Traefik as reverse proxies for the backend, configured to do the same work as rk's proxy: the
 //! same number of workers, the same forwarding headers, TLS 1.3, keep-alive on both sides, and no access log.
 
 use std::fs;
@@ -11,11 +11,14 @@ use nix::sys::signal::Signal;
 use rk_tests::Host;
 use rk_tests::need::{Need, met};
 use rk_tests::process::Background;
+use serde_json::{Value, json};
 
+use super::http_load::HOST;
 use super::processes;
 use super::server::Server;
 
 pub(super) const NGINX: &str = "nginx";
+pub(super) const TRAEFIK: &str = "traefik";
 /// The limits of rk's proxy on worker threads and on idle connections to one endpoint.
 const MAX_WORKERS: usize = 8;
 const MAX_IDLE_CONNECTIONS: usize = 256;
@@ -46,18 +49,28 @@ pub(super) struct Peer {
 impl Peer {
     pub(super) fn nginx(task: &ProxyConfig<'_>) -> anyhow::Result<Option<Self>> {
         let ports = Ports { plain: 8080, tls: 8443 };
-        Self::start(task, NGINX, ports, &nginx(task, ports), &["-e", "stderr", "-c"])
+        Self::start(task, NGINX, "nginx.conf", ports, &nginx(task, ports), &["-e", "stderr", "-c"])
     }
 
     pub(super) fn haproxy(task: &ProxyConfig<'_>) -> anyhow::Result<Option<Self>> {
         let ports = Ports { plain: 8081, tls: 8444 };
-        Self::start(task, "haproxy", ports, &haproxy(task, ports), &["-db", "-f"])
+        Self::start(task, "haproxy", "haproxy.conf", ports, &haproxy(task, ports), &["-db", "-f"])
+    }
+
+    pub(super) fn traefik(task: &ProxyConfig<'_>) -> anyhow::Result<Option<Self>> {
+        let ports = Ports { plain: 8082, tls: 8445 };
+        let routes = task.folder.join("traefik-routes.yaml");
+        fs::write(&routes, traefik_routes(task).to_string())
+            .with_context(|| format!("cannot write {}", routes.display()))?;
+
+        Self::start(task, TRAEFIK, "traefik.yaml", ports, &traefik(task, ports, &routes).to_string(), &["--configfile"])
     }
 
     /// Prints a message and returns `None` if the program is not installed.
     fn start(
         task: &ProxyConfig<'_>,
         name: &'static str,
+        file: &str,
         ports: Ports,
         configuration: &str,
         arguments: &[&str],
@@ -65,10 +78,12 @@ impl Peer {
         if !met(&format!("bench of {name}"), &[Need::Program(name)]) {
             return Ok(None);
         }
-        let path = task.folder.join(format!("{name}.conf"));
+        let path = task.folder.join(file);
         fs::write(&path, configuration).with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = task.host.command(name);
         command.args(arguments).arg(&path);
+        // Only Traefik reads this variable. The others have their workers in the configuration.
+        command.env("GOMAXPROCS", workers().to_string());
         let process = Background::start(command, &task.folder.join(format!("{name}.log")));
         Ok(Some(Self { process, name, ports }))
     }
@@ -170,4 +185,33 @@ backend pods
   server one {backend}
 "
     )
+}
+
+/// Like k3s, it leaves Traefik's defaults alone, and enables Prometheus metrics. JSON is valid YAML.
+fn traefik(task: &ProxyConfig<'_>, Ports { plain, tls }: Ports, routes: &Path) -> Value {
+    let address = &task.host.address;
+
+    json!({
+        "global": {"checkNewVersion": false, "sendAnonymousUsage": false},
+        "entryPoints": {
+            "web": {"address": format!("{address}:{plain}")},
+            "websecure": {"address": format!("{address}:{tls}"), "http": {"tls": {}}},
+            "metrics": {"address": "127.0.0.1:9100"},
+        },
+        "metrics": {"prometheus": {"entryPoint": "metrics"}},
+        "providers": {"file": {"filename": routes}},
+    })
+}
+
+/// The equivalent of the benchmark's Ingress.
+fn traefik_routes(task: &ProxyConfig<'_>) -> Value {
+    let rule = format!("Host(`{HOST}`) && PathPrefix(`/`)");
+
+    json!({
+        "http": {
+            "routers": {"web": {"entryPoints": ["web", "websecure"], "rule": rule, "service": "web"}},
+            "services": {"web": {"loadBalancer": {"servers": [{"url": format!("http://{}", task.backend)}]}}},
+        },
+        "tls": {"certificates": [{"certFile": task.certificate, "keyFile": task.certificate}]},
+    })
 }

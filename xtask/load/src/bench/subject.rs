@@ -150,13 +150,19 @@ impl Subject {
     /// Starts an agent on its own host. It runs at low CPU priority, because in production it would have its own
     /// machine.
     pub(crate) fn join(&mut self, name: &str) -> anyhow::Result<()> {
+        self.join_with(name, &[])
+    }
+
+    /// Like [`Self::join`], with extra flags for the agent.
+    pub(super) fn join_with(&mut self, name: &str, flags: &[&str]) -> anyhow::Result<()> {
         let token =
             fs::read_to_string(self.data_dir().join("server/node-token")).context("cannot read the nodes' token")?;
         let server = format!("https://{}:6443", self.host().address);
         let (folder, cgroup) = (self.folder.path().join(name), format!("{}-{name}", self.place.cgroup));
         let mut place = Installation::new(&self.place.rk, self.network.host(), folder, cgroup)?;
         place.low_priority = true;
-        let process = place.start(&["agent", "--node-name", name, "--server", &server, "--token", token.trim()]);
+        let arguments = ["agent", "--node-name", name, "--server", &server, "--token", token.trim()];
+        let process = place.start(&[&arguments[..], flags].concat());
         let agent = Agent { process, place };
         self.agents.push(agent);
         Ok(())
