@@ -20,7 +20,11 @@ mod happy_eyeballs;
 mod hosts;
 pub mod http1;
 mod no_proxy;
+#[doc(hidden)]
+pub mod pipe;
 mod proxy;
+#[doc(hidden)]
+pub mod relay;
 mod resolve;
 mod route;
 mod special_addresses;

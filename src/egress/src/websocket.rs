@@ -22,9 +22,11 @@ pub use tungstenite::handshake::{client::generate_key, derive_accept_key};
 pub use tungstenite::protocol::Role;
 
 /// How many messages may wait for a slow peer before senders block.
-const QUEUE_LENGTH: usize = 16;
+const QUEUE_LENGTH: usize = 4;
 /// Queued messages are combined into writes of about this many bytes.
 const BATCH_SIZE: usize = 64 << 10;
+/// The capacity of a full batch, which exceeds [`BATCH_SIZE`] by its frame headers.
+const BATCH_CAPACITY: usize = BATCH_SIZE + (1 << 10);
 const READ_BUFFER_SIZE: usize = 16 << 10;
 
 /// Close codes of RFC 6455, section 7.4.1.
@@ -90,8 +92,29 @@ impl Outgoing {
             Self::Close(code) => Frame::close(Some(CloseFrame { code: code.into(), reason: "".into() })),
         };
         frame.header_mut().mask = mask;
+
         // Writing to a vector cannot fail.
-        frame.format(out).unwrap_or_default();
+        frame.header().format(frame.payload().len() as u64, out).unwrap_or_default();
+        let start = out.len();
+        out.extend_from_slice(frame.payload());
+
+        if let Some(mask) = mask {
+            apply_mask(&mut out[start..], mask);
+        }
+    }
+}
+
+/// Masks 16 bytes at a time. The library's loop is fast only if it is vectorized, and this crate is optimized for size.
+fn apply_mask(payload: &mut [u8], mask: [u8; 4]) {
+    let wide_mask = u128::from(u32::from_ne_bytes(mask)) * 0x0000_0001_0000_0001_0000_0001_0000_0001;
+    let (blocks, rest) = payload.as_chunks_mut::<16>();
+
+    for block in blocks {
+        *block = (u128::from_ne_bytes(*block) ^ wide_mask).to_ne_bytes();
+    }
+
+    for (byte, key) in rest.iter_mut().zip(wide_mask.to_ne_bytes()) {
+        *byte ^= key;
     }
 }
 
@@ -147,7 +170,8 @@ where
 async fn write(mut output: impl AsyncWrite + Unpin, role: Role, mut queue: mpsc::Receiver<Outgoing>) -> io::Result<()> {
     let mut closed = false;
     while !closed && let Some(first) = queue.recv().await {
-        let (mut batch, mut next) = (Vec::new(), Some(first));
+        let mut batch = Vec::with_capacity(if queue.is_empty() { 0 } else { BATCH_CAPACITY });
+        let mut next = Some(first);
         while let Some(frame) = next {
             closed = matches!(frame, Outgoing::Close(_));
             frame.encode(&mut batch, (role == Role::Client).then(rand::random));
