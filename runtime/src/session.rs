@@ -4,8 +4,9 @@ use crate::error::RuntimeError;
 use crate::protocol::Kind;
 use crate::shim_client::{read_frame, write_frame};
 use crate::spec::TtySize;
+use egress::relay;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
@@ -90,7 +91,6 @@ fn pair(selected: bool) -> (Option<DuplexStream>, Option<DuplexStream>) {
 
 /// Forwards input and commands to the process, until the connection breaks or both sources close.
 async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut command_rx: mpsc::Receiver<Command>) {
-    let mut buffer = vec![0; 32 << 10];
     let mut orders_open = true;
     loop {
         let sent = tokio::select! {
@@ -109,12 +109,11 @@ async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut c
                     Ok(())
                 }
             },
-            read = read_some(&mut input, &mut buffer) => match read {
-                0 => {
-                    input = None;
-                    write_frame(&mut writer, Kind::StdinEnd, &[]).await
-                }
-                count => write_frame(&mut writer, Kind::Stdin, &buffer[..count]).await,
+            chunk = read_some(&mut input) => if chunk.is_empty() {
+                input = None;
+                write_frame(&mut writer, Kind::StdinEnd, &[]).await
+            } else {
+                write_frame(&mut writer, Kind::Stdin, &chunk).await
             },
         };
         if sent.is_err() {
@@ -123,10 +122,10 @@ async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut c
     }
 }
 
-/// Returns the bytes read, or 0 at EOF. Never resolves without an input.
-async fn read_some(input: &mut Option<DuplexStream>, buffer: &mut [u8]) -> usize {
+/// Returns the data of one read, which is empty at EOF. Never resolves without an input.
+async fn read_some(input: &mut Option<DuplexStream>) -> Vec<u8> {
     match input {
-        Some(input) => input.read(buffer).await.unwrap_or(0),
+        Some(input) => relay::read_chunk(input).await.unwrap_or_default(),
         None => std::future::pending().await,
     }
 }

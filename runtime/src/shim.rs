@@ -30,6 +30,7 @@ mod staged_mounts;
 mod streams;
 mod sysctls;
 mod user_namespace;
+mod write_queue;
 
 use crate::self_test::container as self_test;
 use std::ffi::OsString;

@@ -1,18 +1,19 @@
 //! A non-blocking framed connection of the shim's event loop.
 
+use super::write_queue::WriteQueue;
 use crate::protocol::{self, Kind};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
 /// While this many bytes are queued, the data sources are not read.
-const HIGH_WATER: usize = 256 << 10;
+const HIGH_WATER: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Connection {
     stream: UnixStream,
     incoming: Vec<u8>,
-    outgoing: Vec<u8>,
+    outgoing: WriteQueue,
     closed: bool,
     /// Close the connection once the queue is empty.
     finishing: bool,
@@ -21,16 +22,16 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        Ok(Self { stream, incoming: Vec::new(), outgoing: Vec::new(), closed: false, finishing: false })
+        Ok(Self { stream, incoming: Vec::new(), outgoing: WriteQueue::default(), closed: false, finishing: false })
     }
 
     pub(super) fn send(&mut self, kind: Kind, payload: &[u8]) {
         if self.closed {
             return;
         }
-        self.outgoing.extend_from_slice(&protocol::header(kind, payload.len()));
-        self.outgoing.extend_from_slice(payload);
-        self.flush();
+
+        let header = protocol::header(kind, payload.len());
+        self.closed = self.outgoing.write(&mut self.stream, [&header, payload]).is_err();
     }
 
     /// Closes after what is queued has been sent.
@@ -40,20 +41,8 @@ impl Connection {
     }
 
     pub(super) fn flush(&mut self) {
-        while !self.outgoing.is_empty() && !self.closed {
-            match self.stream.write(&self.outgoing) {
-                Ok(sent) => {
-                    self.outgoing.drain(..sent);
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => self.closed = true,
-            }
-        }
-        if self.outgoing.is_empty() {
-            self.outgoing.shrink_to(16 << 10);
-            self.closed |= self.finishing;
-        }
+        self.closed = self.closed || self.outgoing.flush(&mut self.stream).is_err();
+        self.closed |= self.finishing && self.outgoing.is_empty();
     }
 
     /// Reads the available data and returns the complete frames.
@@ -108,6 +97,7 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write;
 
     #[test]
     fn reassembles_split_frames() {

@@ -6,6 +6,7 @@ use super::fork_job::Job;
 use super::log::{Log, Stream};
 use super::user_namespace::UserNamespace;
 use crate::cgroup::Cgroups;
+use crate::protocol;
 use crate::records::{PodDir, PodRecord};
 use crate::spec::ContainerId;
 use crate::sys;
@@ -19,7 +20,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
-const BUFFER: usize = 32 << 10;
+/// One read empties a pipe, or takes a whole frame of input. Only the pages that a read has filled are resident.
+const BUFFER: usize = (64 << 10) + protocol::HEADER;
+/// Containers use less of the buffer than execs, because most pods write logs, and few transfer files.
+const CONTAINER_OUTPUT_BYTES: usize = 32 << 10;
 /// How long containers may take to exit at host shutdown. It is Kubernetes's default grace period.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// PID 1 sends SIGTERM to all processes as the last step of a host shutdown.
@@ -60,6 +64,7 @@ enum Source {
     Signals,
     Listener,
     Client(u64),
+    ClientWritable(u64),
     Job(u64),
     Output(ContainerId, Stream),
     Input(ContainerId),
@@ -140,8 +145,12 @@ impl Server {
         for (id, client) in &self.clients {
             let mut flags = PollFlags::empty();
             flags.set(PollFlags::POLLIN, self.accepts_input(client));
-            flags.set(PollFlags::POLLOUT, client.connection.wants_to_send());
             add(Source::Client(*id), client.connection.fd(), flags);
+
+            // This is a separate source, so that sending output never reads input that the process has no capacity for.
+            if client.connection.wants_to_send() {
+                add(Source::ClientWritable(*id), client.connection.fd(), PollFlags::POLLOUT);
+            }
         }
         for (id, (job, _)) in &self.jobs {
             add(Source::Job(*id), job.fd(), PollFlags::POLLIN);
@@ -209,8 +218,13 @@ impl Server {
             Source::Signals => self.reap(),
             Source::Listener => self.accept(),
             Source::Client(id) => self.serve_client(id, buffer),
+            Source::ClientWritable(id) => {
+                if let Some(client) = self.clients.get_mut(&id) {
+                    client.connection.flush();
+                }
+            }
             Source::Job(id) => self.finish_job(id),
-            Source::Output(id, stream) => self.copy_output(&id, stream, buffer),
+            Source::Output(id, stream) => self.copy_output(&id, stream, &mut buffer[..CONTAINER_OUTPUT_BYTES]),
             Source::Input(id) => {
                 if let Some(container) = self.containers.get_mut(&id) {
                     container.streams.flush_input();
@@ -277,7 +291,6 @@ impl Server {
 
     fn serve_client(&mut self, id: u64, buffer: &mut [u8]) {
         let Some(client) = self.clients.get_mut(&id) else { return };
-        client.connection.flush();
         let frames = client.connection.receive(buffer);
         for (kind, payload) in frames {
             self.frame(id, kind, &payload);

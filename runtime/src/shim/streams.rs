@@ -1,12 +1,13 @@
 //! The shim's ends of a process's standard streams: pipes, or the master of a terminal.
 
 use super::log::Stream;
+use super::write_queue::WriteQueue;
 use crate::spec::TtySize;
 use crate::sys;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::unistd::{Gid, Uid, fchown};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// While this much input is queued, the client is not read.
@@ -15,7 +16,7 @@ const INPUT_HIGH_WATER: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     stdin: Option<File>,
-    input: Vec<u8>,
+    input: WriteQueue,
     /// Close standard input once `input` is written.
     input_ends: bool,
     stdout: Option<File>,
@@ -105,9 +106,11 @@ impl Streams {
     }
 
     pub(super) fn write_input(&mut self, data: &[u8]) {
-        if self.stdin.is_some() && !self.input_ends {
-            self.input.extend_from_slice(data);
-            self.flush_input();
+        if !self.input_ends
+            && let Some(stdin) = &mut self.stdin
+            && self.input.write(stdin, [data, &[]]).is_err()
+        {
+            self.stdin = None;
         }
     }
 
@@ -122,21 +125,10 @@ impl Streams {
     }
 
     pub(super) fn flush_input(&mut self) {
-        while let Some(stdin) = self.stdin.as_mut().filter(|_| !self.input.is_empty()) {
-            match stdin.write(&self.input) {
-                Ok(written) => {
-                    self.input.drain(..written);
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => {
-                    self.stdin = None;
-                    self.input.clear();
-                }
-            }
-        }
-        self.input.shrink_to(4 << 10);
-        if self.input_ends && self.input.is_empty() {
+        let Some(stdin) = &mut self.stdin else { return };
+
+        let has_failed = self.input.flush(stdin).is_err();
+        if has_failed || (self.input_ends && self.input.is_empty()) {
             self.stdin = None;
         }
     }

@@ -70,6 +70,31 @@ async fn exec_reads_stdin_to_eof() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn exec_that_only_writes_blocks_its_input() {
+    if !can_run() {
+        return;
+    }
+    let host = Host::new().await;
+    let pod = host.pod("flood").await;
+    let id = host.start(&pod, long_running("c")).await;
+    let spec = ExecSpec { stdin: true, ..command(&["dd", "if=/dev/zero", "bs=65536"]) };
+    let mut session = host.runtime.exec(&id, spec).await.unwrap();
+    let mut stdin = session.stdin.take().unwrap();
+    let mut stdout = session.stdout.take().unwrap().take(64 << 20);
+
+    // Small reads keep the shim waiting for the socket to become writable.
+    let read_output = async { while stdout.read(&mut [0; 1 << 10]).await.unwrap() > 0 {} };
+    let input = vec![0; 2 << 20];
+    tokio::select! {
+        () = read_output => {}
+        _ = stdin.write_all(&input) => panic!("the shim queues input that the process does not read"),
+    }
+
+    drop(session);
+    host.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn exec_reports_missing_program() {
     if !can_run() {
         return;
