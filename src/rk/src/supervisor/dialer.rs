@@ -10,7 +10,8 @@ use std::sync::{Arc, OnceLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
-const PIPE_BYTES: usize = 64 * 1024;
+/// The same as the window of a tunnel stream, which the API server charges to the user.
+const PIPE_BYTES: usize = 256 << 10;
 
 /// The local node is set once it has started.
 #[derive(Clone, Default)]
@@ -56,7 +57,7 @@ impl NodeDialer for KubeletDialer {
             if let Some(local) = dialer.local.get()
                 && local.name == node
             {
-                let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+                let (ours, theirs) = egress::pipe::duplex(PIPE_BYTES);
                 let node = local.node.clone();
                 local.threads.spawn(async move { node.serve(theirs).await });
                 return Ok(Box::new(ours) as Box<dyn NodeStream>);

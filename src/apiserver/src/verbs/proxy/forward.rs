@@ -3,6 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use egress::relay;
 use futures::{Stream, StreamExt, stream};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri,
@@ -15,7 +16,7 @@ use http_body_util::{BodyExt, BodyStream};
 use hyper::{body::Incoming, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
 use objects::status::Status;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::html::{LinkPrefix, Rewriter};
 use crate::{
@@ -35,8 +36,6 @@ const HOP_BY_HOP_HEADERS: [&str; 7] =
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// The memory of an unread stream: this buffer plus the tunnel's window of 256 KiB.
 const STREAM_MEMORY_BYTES: usize = READ_BUFFER_BYTES + (256 << 10);
-/// The buffer for each direction of an upgraded connection.
-const SPLICE_BUFFER_BYTES: usize = 8 << 10;
 /// How long the backend may take to read the remaining input after a write to the client has failed.
 const INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -208,7 +207,7 @@ async fn splice(client: impl AsyncRead + AsyncWrite, backend: impl AsyncRead + A
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_backend, mut to_backend) = tokio::io::split(backend);
     let output = async {
-        let result = copy_to_end(&mut from_backend, &mut to_client).await;
+        let result = relay::copy(&mut from_backend, &mut to_client).await;
         if result.is_err() {
             // Discard the output, so that the backend keeps reading. This ends at once if the backend has failed.
             let mut sink = tokio::io::sink();
@@ -216,25 +215,13 @@ async fn splice(client: impl AsyncRead + AsyncWrite, backend: impl AsyncRead + A
         }
         result
     };
-    tokio::try_join!(copy_to_end(&mut from_client, &mut to_backend), output).map(drop)
-}
-
-/// Copies one direction and propagates EOF. `tokio::io::copy` reads ahead and loses its buffer if that read fails, as it
-/// does when a TLS client closes without `close_notify`.
-async fn copy_to_end(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    let mut buffer = vec![0; SPLICE_BUFFER_BYTES];
-    loop {
-        let count = from.read(&mut buffer).await?;
-        if count == 0 {
-            return to.shutdown().await;
-        }
-        to.write_all(&buffer[..count]).await?;
-        to.flush().await?;
-    }
+    tokio::try_join!(relay::copy(&mut from_client, &mut to_backend), output).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
 
     #[tokio::test]

@@ -9,8 +9,9 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
+use egress::pipe::{self, PipeEnd};
 use egress::websocket::{self, Message, Outgoing, Receiver, Role, Sender, close};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::{CancellationToken, PollSender};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -118,7 +119,7 @@ where
     let _writer = AbortOnDropHandle::new(writer);
     let requested = command.requested;
     let output = |channel| -> Input { Box::new(ChannelWriter::new(&sender, encoding, channel)) };
-    let pipe = |requested: bool| requested.then(|| tokio::io::duplex(INPUT_BUFFER_BYTES)).unzip();
+    let pipe = |requested: bool| requested.then(|| pipe::duplex(INPUT_BUFFER_BYTES)).unzip();
     let (stdin_in, stdin) = pipe(requested.stdin);
     let (resize_in, resize) = pipe(requested.tty);
     let gone = CancellationToken::new();
@@ -162,8 +163,8 @@ where
 }
 
 struct Inputs {
-    stdin: Option<DuplexStream>,
-    resize: Option<DuplexStream>,
+    stdin: Option<PipeEnd>,
+    resize: Option<PipeEnd>,
 }
 
 /// Dispatches input to its channels until the client closes.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use client::format_error;
+use egress::relay;
 use futures::future::BoxFuture;
 use runtime::RuntimeError;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
 use super::exit_status::{CommandStatus, StatusFormat};
@@ -164,12 +165,8 @@ async fn copy_streams(
 /// Copies one stream and propagates its end. Unrequested output is discarded, so that the writer never blocks.
 async fn copy(from: Option<impl AsyncRead + Unpin>, to: Option<impl AsyncWrite + Unpin>) {
     let copied = match (from, to) {
-        // `tokio::io::copy` reads ahead, and loses its buffer if the client has reset the stream.
-        (Some(from), Some(mut to)) => match tokio::io::copy_buf(&mut BufReader::new(from), &mut to).await {
-            Ok(_) => to.shutdown().await,
-            Err(error) => Err(error),
-        },
-        (Some(mut from), None) => tokio::io::copy(&mut from, &mut tokio::io::sink()).await.map(drop),
+        (Some(mut from), Some(mut to)) => relay::copy(&mut from, &mut to).await,
+        (Some(mut from), None) => relay::copy(&mut from, &mut tokio::io::sink()).await,
         (None, Some(mut to)) => to.shutdown().await,
         (None, None) => Ok(()),
     };

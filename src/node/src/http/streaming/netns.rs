@@ -52,13 +52,26 @@ fn sockets(path: PathBuf) -> Result<[io::Result<TcpSocket>; 2], DialError> {
 
 /// Connects asynchronously, because a pod may be slow to accept and one client may open thousands of connections.
 async fn connect(socket: io::Result<TcpSocket>, ip: IpAddr, port: u16) -> io::Result<TcpStream> {
-    let connecting = socket?.connect(SocketAddr::new(ip, port));
+    let socket = socket?;
+    socket.set_nodelay(true)?;
+
+    let connecting = socket.connect(SocketAddr::new(ip, port));
     tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn small_writes_to_the_pod_are_not_delayed() {
+        let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+
+        let stream = connect(TcpSocket::new_v4(), address.ip(), address.port()).await.unwrap();
+
+        assert!(stream.nodelay().unwrap());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn connection_to_a_full_backlog_times_out() {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use client::backoff::until;
 use client::format_error;
+use egress::relay;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -199,14 +200,8 @@ async fn forward(destination: Arc<ForwardTarget>, pair: StreamPair) {
 /// Copies until the pod closes its side. Any further data from the client would be discarded.
 async fn copy(stream: TcpStream, mut reader: StreamReader, mut writer: StreamWriter) {
     let (mut from_pod, mut to_pod) = stream.into_split();
-    let outward = async {
-        tokio::io::copy(&mut reader, &mut to_pod).await?;
-        to_pod.shutdown().await
-    };
-    let inward = async {
-        tokio::io::copy(&mut from_pod, &mut writer).await?;
-        writer.shutdown().await
-    };
+    let outward = relay::copy(&mut reader, &mut to_pod);
+    let inward = relay::copy(&mut from_pod, &mut writer);
     tokio::pin!(outward, inward);
     let copied = tokio::select! {
         result = &mut inward => result,

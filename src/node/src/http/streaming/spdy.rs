@@ -67,6 +67,16 @@ mod tests {
         sent.await.unwrap();
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn little_data_is_queued_for_a_client_that_does_not_read() {
+        let (mut client, mut session) = pair();
+        client.open(&[], true).await;
+        let Stream { mut writer, .. } = accept(&mut session).await;
+        let data = vec![b'x'; 512 << 10];
+
+        assert!(tokio::time::timeout(Duration::from_secs(1), writer.write_all(&data)).await.is_err());
+    }
+
     #[tokio::test]
     async fn a_client_with_flow_control_is_not_overrun() {
         let (mut client, mut session) = pair();

@@ -2,18 +2,20 @@
 
 use std::io;
 
-use bytes::{Bytes, BytesMut};
+use egress::pipe::{self, PipeEnd};
+use egress::relay;
 use egress::websocket::{self, Message, Outgoing, Receiver, Role, Sender, close};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::MAX_WEBSOCKET_MESSAGE;
 
-const BUFFER_BYTES: usize = 64 << 10;
+/// The limit on unread bytes in each direction. It exceeds a batch of SPDY frames, so that a batch is one write.
+const BUFFER_BYTES: usize = 128 << 10;
 
 /// The tunnelled byte stream and the task that carries it. Dropping the task closes the tunnel.
 pub(crate) struct WebSocketTunnel {
-    pub(crate) inner: DuplexStream,
+    pub(crate) inner: PipeEnd,
     pub(crate) carrier: AbortOnDropHandle<()>,
 }
 
@@ -21,7 +23,7 @@ pub(crate) fn open<I>(io: I) -> WebSocketTunnel
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let (inner, outer) = tokio::io::duplex(BUFFER_BYTES);
+    let (inner, outer) = pipe::duplex(BUFFER_BYTES);
     let (from_inner, to_inner) = tokio::io::split(outer);
     let carrier = tokio::spawn(async move {
         let (messages, sender, writer) = websocket::open(io, Role::Server, MAX_WEBSOCKET_MESSAGE).await;
@@ -52,11 +54,15 @@ async fn unpack<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, mut inner:
 
 async fn pack(mut inner: impl AsyncRead + Unpin, sender: &Sender) -> io::Result<()> {
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
-    while inner.read_buf(&mut buffer).await? > 0 {
-        let data: Bytes = buffer.split().freeze();
-        sender.send(Outgoing::Data(Message::Binary(data))).await.map_err(gone)?;
-        buffer.reserve(BUFFER_BYTES / 2);
+
+    loop {
+        let chunk = relay::read_chunk(&mut inner).await?;
+        if chunk.is_empty() {
+            break;
+        }
+
+        sender.send(Outgoing::Data(Message::Binary(chunk.into()))).await.map_err(gone)?;
     }
+
     sender.send(Outgoing::Close(close::NORMAL)).await.map_err(gone)
 }

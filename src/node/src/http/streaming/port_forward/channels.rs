@@ -2,6 +2,8 @@
 //! errors. The server's first message on each is the port's number, little-endian.
 
 use bytes::Bytes;
+use egress::pipe::{self, PipeEnd};
+use egress::relay;
 use egress::websocket::{self, Outgoing, Receiver, Role, close};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
@@ -33,7 +35,7 @@ where
                 return;
             }
         }
-        let (input, from_client) = tokio::io::duplex(INPUT_BUFFER_BYTES);
+        let (input, from_client) = pipe::duplex(INPUT_BUFFER_BYTES);
         inputs.push(Some(input));
         let to_client = ChannelWriter::new(&sender, encoding, data);
         let errors = ChannelWriter::new(&sender, encoding, data + 1);
@@ -56,11 +58,8 @@ async fn connection(
     let problem = match destination.dial(port).await {
         Ok(stream) => {
             let (mut from_pod, mut to_pod) = stream.into_split();
-            let outward = async {
-                tokio::io::copy(&mut from_client, &mut to_pod).await?;
-                to_pod.shutdown().await
-            };
-            let inward = async { tokio::io::copy(&mut from_pod, &mut to_client).await.map(drop) };
+            let outward = relay::copy(&mut from_client, &mut to_pod);
+            let inward = relay::copy(&mut from_pod, &mut to_client);
             tokio::try_join!(outward, inward).err().map(|e| e.to_string())
         }
         Err(text) => Some(text),
@@ -75,7 +74,7 @@ async fn connection(
 async fn read<I: AsyncRead + AsyncWrite>(
     mut messages: Receiver<I>,
     encoding: ChannelEncoding,
-    mut inputs: Vec<Option<tokio::io::DuplexStream>>,
+    mut inputs: Vec<Option<PipeEnd>>,
 ) {
     while let Some(message) = messages.next().await {
         let Some((channel, data)): Option<(u8, Bytes)> = encoding.decode(&message) else { continue };

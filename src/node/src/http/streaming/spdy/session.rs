@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -22,13 +22,19 @@ use super::window::SendWindows;
 
 /// The number of frames that are queued for a slow client.
 const WRITE_QUEUE_FRAMES: usize = 32;
+/// How many of those frames may carry a payload.
+const WRITE_QUEUE_PAYLOADS: usize = 8;
 /// The number of new streams that wait to be accepted.
 const ACCEPT_BACKLOG: usize = 16;
 /// The limit on unread bytes across all streams.
 const MAX_UNREAD_BYTES: usize = 1 << 20;
 const CHUNK_BYTES: usize = 32 << 10;
+/// The buffer for frame headers and small frames. Larger payloads bypass it.
+const READ_BUFFER_BYTES: usize = 4 << 10;
 const MAX_STREAMS: usize = 2_048;
 const WRITE_BATCH_BYTES: usize = 64 << 10;
+/// The capacity of a full batch, which exceeds [`WRITE_BATCH_BYTES`] by its frame headers.
+const WRITE_BATCH_CAPACITY: usize = WRITE_BATCH_BYTES + (1 << 10);
 /// How long the client may take to close after the last frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -38,8 +44,9 @@ pub(super) enum Outgoing {
     Frame(Frame),
     Data {
         id: u32,
-        fin: bool,
         payload: Bytes,
+        /// One of [`Shared::payload_slots`].
+        slot: OwnedSemaphorePermit,
     },
     /// Ends the connection; nothing is written after it.
     Close,
@@ -48,6 +55,8 @@ pub(super) enum Outgoing {
 /// The state that the session shares with its streams.
 pub(super) struct Shared {
     pub(super) out: mpsc::Sender<Outgoing>,
+    /// Limits the memory of the frames in `out`.
+    pub(super) payload_slots: Arc<Semaphore>,
     pub(super) windows: Mutex<SendWindows>,
     streams: Mutex<HashMap<u32, StreamEntry>>,
 }
@@ -116,7 +125,9 @@ where
     let (input, output) = tokio::io::split(io);
     let (out, queue) = mpsc::channel(WRITE_QUEUE_FRAMES);
     let (backlog, incoming) = mpsc::channel(ACCEPT_BACKLOG);
-    let shared = Arc::new(Shared { out, windows: Mutex::new(SendWindows::new()), streams: Mutex::default() });
+    let payload_slots = Arc::new(Semaphore::new(WRITE_QUEUE_PAYLOADS));
+    let shared =
+        Arc::new(Shared { out, payload_slots, windows: Mutex::new(SendWindows::new()), streams: Mutex::default() });
     let closed = CancellationToken::new();
     let encoder = Encoder::new()?;
     let written = closed.clone();
@@ -127,7 +138,7 @@ where
         }
     });
     let mut reader = Reader {
-        input: BufReader::with_capacity(CHUNK_BYTES, input),
+        input: BufReader::with_capacity(READ_BUFFER_BYTES, input),
         decoder: Decoder::new(),
         shared: shared.clone(),
         backlog,
@@ -178,17 +189,18 @@ async fn write(
     mut queue: mpsc::Receiver<Outgoing>,
     mut encoder: Encoder,
 ) -> Result<(), SpdyError> {
-    let mut batch = Vec::new();
     while let Some(first) = queue.recv().await {
+        let mut batch = Vec::with_capacity(if queue.is_empty() { 0 } else { WRITE_BATCH_CAPACITY });
         let mut next = Some(first);
         let mut closes = false;
         while let Some(outgoing) = next.take() {
             match outgoing {
                 Outgoing::Frame(frame) => frame::encode(&mut batch, &frame, &mut encoder)?,
-                Outgoing::Data { id, fin, payload } => {
+                Outgoing::Data { id, payload, slot } => {
                     let length = u32::try_from(payload.len()).unwrap_or(0);
-                    frame::encode(&mut batch, &Frame::Data { id, fin, length }, &mut encoder)?;
+                    frame::encode(&mut batch, &Frame::Data { id, fin: false, length }, &mut encoder)?;
                     batch.extend_from_slice(&payload);
+                    drop(slot);
                 }
                 Outgoing::Close => closes = true,
             }
@@ -198,8 +210,6 @@ async fn write(
         }
         output.write_all(&batch).await?;
         output.flush().await?;
-        batch.clear();
-        batch.shrink_to(WRITE_BATCH_BYTES);
         if closes {
             break;
         }

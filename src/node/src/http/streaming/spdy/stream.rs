@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio_util::sync::PollSender;
+use tokio_util::sync::{PollSemaphore, PollSender};
 
 use super::frame::{Frame, Reset};
 use super::header::Headers;
@@ -33,10 +33,11 @@ pub(crate) struct Stream {
 impl Stream {
     pub(super) fn new(id: u32, headers: Headers, chunks: mpsc::UnboundedReceiver<Chunk>, shared: &Arc<Shared>) -> Self {
         let sender = PollSender::new(shared.out.clone());
+        let slots = PollSemaphore::new(shared.payload_slots.clone());
         Self {
             headers,
             reader: StreamReader { id, chunks, current: None, consumed: 0, shared: shared.clone() },
-            writer: StreamWriter { id, sender, shared: shared.clone(), finished: false },
+            writer: StreamWriter { id, sender, slots, shared: shared.clone(), finished: false },
         }
     }
 }
@@ -96,6 +97,7 @@ impl StreamReader {
 pub(crate) struct StreamWriter {
     id: u32,
     sender: PollSender<Outgoing>,
+    slots: PollSemaphore,
     shared: Arc<Shared>,
     finished: bool,
 }
@@ -112,6 +114,10 @@ impl StreamWriter {
     }
 }
 
+fn end_of_stream(id: u32) -> Outgoing {
+    Outgoing::Frame(Frame::Data { id, fin: true, length: 0 })
+}
+
 fn broken_pipe<T>(_: T) -> io::Error {
     io::ErrorKind::BrokenPipe.into()
 }
@@ -125,6 +131,7 @@ impl AsyncWrite for StreamWriter {
             return Poll::Ready(Ok(0));
         }
         let id = self.id;
+        let slot = ready!(self.slots.poll_acquire(cx)).ok_or_else(|| broken_pipe(()))?;
         // Reserve the queue slot first, so that the window cannot shrink between checking and using it.
         ready!(self.sender.poll_reserve(cx)).map_err(broken_pipe)?;
         let permits = self.shared.windows().poll_capacity(id, cx);
@@ -139,7 +146,7 @@ impl AsyncWrite for StreamWriter {
         let taken = data.len().min(MAX_WRITE_BYTES).min(permits);
         self.shared.windows().take(id, taken);
         let payload = Bytes::copy_from_slice(&data[..taken]);
-        self.sender.send_item(Outgoing::Data { id, fin: false, payload }).map_err(broken_pipe)?;
+        self.sender.send_item(Outgoing::Data { id, payload, slot }).map_err(broken_pipe)?;
         Poll::Ready(Ok(taken))
     }
 
@@ -151,7 +158,7 @@ impl AsyncWrite for StreamWriter {
         if !self.finished {
             ready!(self.sender.poll_reserve(cx)).map_err(broken_pipe)?;
             let id = self.id;
-            self.sender.send_item(Outgoing::Data { id, fin: true, payload: Bytes::new() }).map_err(broken_pipe)?;
+            self.sender.send_item(end_of_stream(id)).map_err(broken_pipe)?;
             self.finished = true;
             self.shared.finish(id);
         }
@@ -164,8 +171,7 @@ impl Drop for StreamWriter {
         if !self.finished {
             // The queue is full only if the client is not reading. It then sees the end when the connection closes.
             self.sender.abort_send();
-            let end = Outgoing::Data { id: self.id, fin: true, payload: Bytes::new() };
-            if self.shared.out.try_send(end).is_err() {
+            if self.shared.out.try_send(end_of_stream(self.id)).is_err() {
                 tracing::trace!(id = self.id, "cannot send the end of a SPDY stream");
             }
             self.shared.finish(self.id);
