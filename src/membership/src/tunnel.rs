@@ -10,6 +10,7 @@
 mod agent;
 pub mod connections;
 mod deadlock_guard;
+mod frame_writer;
 mod keepalive;
 pub mod server;
 mod stream_limits;
@@ -22,10 +23,13 @@ const MAX_STREAMS: usize = 1024;
 /// Set well above `MAX_STREAMS`, because yamux closes the whole connection when its limit is exceeded, and the two ends
 /// release streams at different times.
 const YAMUX_STREAMS: usize = 2 * MAX_STREAMS;
+/// The largest frame body. With its header, it fills one TLS write.
+const MAX_BODY_BYTES: usize = egress::relay::CHUNK_BYTES - frame_writer::HEADER_BYTES;
 
 fn yamux_config() -> yamux::Config {
     let mut config = yamux::Config::default();
     config.set_max_num_streams(YAMUX_STREAMS);
+    config.set_split_send_size(MAX_BODY_BYTES);
     // yamux needs at least 256 KiB for each stream. This limit covers the whole connection.
     config.set_max_connection_receive_window(Some(YAMUX_STREAMS * 256 * 1024));
     config

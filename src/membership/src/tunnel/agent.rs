@@ -1,5 +1,6 @@
 //! The agent's end of a tunnel: accepts the streams that the server opens.
 
+use super::frame_writer::FrameWriter;
 use super::{deadlock_guard, keepalive, yamux_config};
 use std::future::poll_fn;
 use std::task::Poll;
@@ -11,7 +12,7 @@ pub(crate) async fn accept(
     connection: impl AsyncRead + AsyncWrite + Unpin + Send,
     mut handle: impl FnMut(Compat<yamux::Stream>) + Send,
 ) -> Result<(), yamux::ConnectionError> {
-    let (connection, mut pulse) = keepalive::monitor(connection.compat());
+    let (connection, mut pulse) = keepalive::monitor(FrameWriter::new(connection).compat());
     let (connection, relief) = deadlock_guard::guard(connection);
     let mut connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Server);
     loop {

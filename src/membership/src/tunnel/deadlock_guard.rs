@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
-/// The extra buffer for each stall: more than a frame (16 KiB), a ping and its reply.
-const OVERFLOW_BYTES: usize = 64 << 10;
+/// The extra buffer for each stall: more than a frame, a ping and its reply.
+const OVERFLOW_BYTES: usize = super::MAX_BODY_BYTES + (1 << 10);
 
 #[derive(Default)]
 struct Shared {

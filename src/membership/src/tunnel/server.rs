@@ -1,6 +1,7 @@
 //! The server's end: tracks one tunnel for each node and opens streams through it.
 
 use super::deadlock_guard::{self, DeadlockGuard};
+use super::frame_writer::FrameWriter;
 use super::keepalive::{self, IdleMonitor};
 use super::stream_limits::{StreamLimiter, StreamPermit};
 use super::yamux_config;
@@ -78,7 +79,7 @@ impl Tunnels {
             former.replaced.cancel();
         }
         tracing::info!(%node, "node connected its tunnel to this server");
-        let (connection, pulse) = keepalive::monitor(connection.compat());
+        let (connection, pulse) = keepalive::monitor(FrameWriter::new(connection).compat());
         let (connection, relief) = deadlock_guard::guard(connection);
         let connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Client);
         let ended = replaced.run_until_cancelled(drive(connection, (pulse, relief), requests)).await.unwrap_or(Ok(()));
