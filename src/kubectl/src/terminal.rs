@@ -55,6 +55,10 @@ impl DetachKeys {
 
     /// Returns the input to forward, and whether to detach.
     pub(crate) fn pass(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
+        if self.sequence.is_empty() {
+            return (typed.to_vec(), false);
+        }
+
         let mut passed = Vec::with_capacity(self.matched + typed.len());
         for key in typed {
             if self.sequence.get(self.matched) != Some(key) {

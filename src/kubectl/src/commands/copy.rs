@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use tokio::io::{duplex, sink, stderr};
@@ -13,7 +13,7 @@ use crate::error::{Result, local_error};
 use crate::resource::pods;
 use crate::resource::session::Session;
 
-/// The size of the buffer between the connection and the disk.
+/// The size of each buffer between the connection and the disk.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// A source or destination: `[NAMESPACE/]POD:PATH`, or a local path.
@@ -93,7 +93,7 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
 async fn download(container: &Container<'_>, from: &str, to: PathBuf) -> Result<()> {
     let (output, input) = duplex(BUFFER_BYTES);
     let prefix = PathBuf::from(from.trim_start_matches("./").trim_start_matches('/'));
-    let mut input = SyncIoBridge::new(input);
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, SyncIoBridge::new(input));
     let unpacking = tokio::task::spawn_blocking(move || {
         let unpacked = unpack(&mut input, &prefix, &to);
         // Drain the stream, so that the remote side can finish cleanly.
@@ -149,7 +149,7 @@ async fn upload(container: &Container<'_>, from: PathBuf, to: &str) -> Result<()
     let (dir, name) = to.rsplit_once('/').map_or((".", to.as_str()), |(dir, name)| (dir, name));
     let dir = if dir.is_empty() { "/" } else { dir };
     let (output, input) = duplex(BUFFER_BYTES);
-    let output = SyncIoBridge::new(output);
+    let output = BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(output));
     let packing = tokio::task::spawn_blocking({
         let name = name.to_owned();
         move || pack(output, &from, &name)

@@ -1,9 +1,11 @@
 //! `kubectl exec` and `attach`, and remote command execution for other commands.
 
+use std::os::fd::AsFd;
 use std::pin::pin;
+use std::task::Poll;
 
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
@@ -22,7 +24,10 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-const BUFFER_BYTES: usize = 32 << 10;
+/// Each read of stdin and each write to stdout passes through another thread, so both are large.
+const BUFFER_BYTES: usize = 256 << 10;
+/// The largest message of stdin, as in upstream's kubectl.
+const MESSAGE_BYTES: usize = 32 << 10;
 /// The default detach keys.
 const DETACH_KEYS: &str = "ctrl-p,ctrl-q";
 
@@ -33,6 +38,12 @@ pub(crate) struct Streams<I, O, E> {
     pub(crate) errors: E,
     /// If set, the terminal is attached to the container until these detach keys are typed.
     pub(crate) terminal: Option<DetachKeys>,
+}
+
+/// Standard output without a line buffer, which would search all data for newlines and split each write.
+pub(crate) fn unbuffered_stdout() -> Result<tokio::fs::File> {
+    let descriptor = std::io::stdout().as_fd().try_clone_to_owned()?;
+    Ok(tokio::fs::File::from_std(descriptor.into()))
 }
 
 /// The request path for `exec`, or for `attach` if the command is empty.
@@ -74,7 +85,8 @@ where
     O: AsyncWrite + Unpin,
     E: AsyncWrite + Unpin,
 {
-    let Streams { input, mut output, mut errors, terminal } = streams;
+    let Streams { input, output, mut errors, terminal } = streams;
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
     let (mut messages, sender) = websocket::open(connection).await;
     let _raw = if terminal.is_some() { Some(RawMode::enter()?) } else { None };
     let _resizing = terminal.is_some().then(|| AbortOnDropHandle::new(tokio::spawn(resize(sender.clone()))));
@@ -89,19 +101,30 @@ where
     });
     let mut exit_status = None;
     loop {
+        let next = async {
+            let mut next = pin!(messages.next());
+            let received = futures::poll!(&mut next);
+
+            // Output is buffered only while more of it has already arrived.
+            if !matches!(received, Poll::Ready(Ok(Some((STDOUT, _))))) {
+                output.flush().await?;
+            }
+
+            match received {
+                Poll::Ready(message) => message,
+                Poll::Pending => next.await,
+            }
+        };
         let message = tokio::select! {
-            message = messages.next() => message?,
+            message = next => message?,
             () = &mut left => {
                 sender.close().await;
-                return Ok(());
+                return Ok(output.flush().await?);
             }
         };
         let Some((channel, data)) = message else { break };
         match channel {
-            STDOUT => {
-                output.write_all(&data).await?;
-                output.flush().await?;
-            }
+            STDOUT => output.write_all(&data).await?,
             STDERR => {
                 errors.write_all(&data).await?;
                 errors.flush().await?;
@@ -117,12 +140,14 @@ where
 async fn forward(mut input: impl AsyncRead + Unpin, sender: Sender, mut keys: DetachKeys, leave: oneshot::Sender<()>) {
     let mut block = vec![0; BUFFER_BYTES];
     while let Ok(length @ 1..) = input.read(&mut block).await {
-        let (typed, is_over) = keys.pass(&block[..length]);
-        if !typed.is_empty() && !sender.send(STDIN, &typed).await {
-            return;
-        }
-        if is_over {
-            return leave.send(()).unwrap_or_default();
+        for part in block[..length].chunks(MESSAGE_BYTES) {
+            let (typed, is_over) = keys.pass(part);
+            if !typed.is_empty() && !sender.send(STDIN, &typed).await {
+                return;
+            }
+            if is_over {
+                return leave.send(()).unwrap_or_default();
+            }
         }
     }
     sender.end(STDIN).await;
@@ -244,7 +269,7 @@ pub(crate) async fn connect(session: &Session, pod: &Value, container: &str, com
     };
     let streams = Streams {
         input: input.then(tokio::io::stdin),
-        output: tokio::io::stdout(),
+        output: unbuffered_stdout()?,
         errors: tokio::io::stderr(),
         terminal: tty.then_some(keys),
     };
@@ -273,6 +298,27 @@ mod tests {
     fn attach_uses_the_container_tty_setting() {
         let pod = json!({"spec": {"containers": [{"name": "a", "tty": true}], "initContainers": [{"name": "b"}]}});
         assert_eq!(["a", "b", "c"].map(|name| has_terminal(&pod, name)), [Some(true), Some(false), None]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn output_is_not_delayed_and_precedes_later_errors() {
+        let (client, mut server) = tokio::io::duplex(1 << 10);
+        let (output, mut screen) = tokio::io::duplex(1 << 10);
+        let (errors, mut error_screen) = tokio::io::duplex(1);
+        let streams = Streams { input: None::<tokio::io::Empty>, output, errors, terminal: None };
+        tokio::spawn(stream_over(client, streams));
+        let mut next_byte = async || {
+            let read = tokio::time::timeout(std::time::Duration::from_secs(1), screen.read_u8());
+            read.await.unwrap().unwrap()
+        };
+
+        server.write_all(&[0x82, 2, STDOUT, b'a']).await.unwrap();
+        assert_eq!(next_byte().await, b'a');
+
+        // The second byte of the error blocks the client.
+        server.write_all(&[0x82, 2, STDOUT, b'b', 0x82, 3, STDERR, b'c', b'd']).await.unwrap();
+        assert_eq!(next_byte().await, b'b');
+        assert_eq!(error_screen.read_u8().await.unwrap(), b'c');
     }
 
     #[test]

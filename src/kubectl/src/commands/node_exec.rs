@@ -6,7 +6,7 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::commands::exec::{PROTOCOL, Streams, stream_over};
+use crate::commands::exec::{PROTOCOL, Streams, stream_over, unbuffered_stdout};
 use crate::error::{Error, Result, local_error};
 use crate::terminal::{self, DetachKeys};
 use crate::transport::api::{connection_error, open, segment, with_query};
@@ -54,7 +54,7 @@ async fn run(
     }
     let streams = Streams {
         input: input.then(tokio::io::stdin),
-        output: tokio::io::stdout(),
+        output: unbuffered_stdout()?,
         errors: tokio::io::stderr(),
         terminal: tty.then(DetachKeys::default),
     };

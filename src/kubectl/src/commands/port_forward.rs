@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 
 use bytes::BytesMut;
+use egress::relay;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
@@ -22,7 +23,6 @@ const PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 /// The IDs of a connection's error and data streams.
 const ERRORS: u32 = 1;
 const DATA: u32 = 3;
-const BUFFER_BYTES: usize = 32 << 10;
 
 /// Parses `8080:80`, `80`, `:80` or `8080:http` into the local port (0 for any) and the remote port.
 fn pair(text: &str) -> Result<(Option<u16>, String)> {
@@ -184,6 +184,7 @@ async fn connection(session: &Session, stream: TcpStream, forward_target: &Forwa
     // The client sends nothing on the error stream.
     spdy::data(&mut opening, ERRORS, &[], true);
     sender.send_raw(opening).await;
+    stream.set_nodelay(true)?;
     let (input, mut output) = stream.into_split();
     let _sending = AbortOnDropHandle::new(tokio::spawn(forward(input, sender.clone())));
     let (mut wire, mut problem) = (BytesMut::new(), String::new());
@@ -220,12 +221,11 @@ async fn connection(session: &Session, stream: TcpStream, forward_target: &Forwa
 }
 
 async fn forward(mut input: OwnedReadHalf, sender: Sender) {
-    let mut block = vec![0; BUFFER_BYTES];
     loop {
-        let length = input.read(&mut block).await.unwrap_or(0);
-        let mut frame = Vec::with_capacity(length + 8);
-        spdy::data(&mut frame, DATA, &block[..length], length == 0);
-        if !sender.send_raw(frame).await || length == 0 {
+        let chunk = relay::read_chunk(&mut input).await.unwrap_or_default();
+        let mut frame = Vec::with_capacity(chunk.len() + 8);
+        spdy::data(&mut frame, DATA, &chunk, chunk.is_empty());
+        if !sender.send_raw(frame).await || chunk.is_empty() {
             return;
         }
     }
