@@ -1,6 +1,7 @@
 //! A node with upstream's kubelet, containerd and runc, configured as k3s configures them.
 
 use crate::cluster::{Cluster, START};
+use crate::host::Host;
 use crate::need::Need;
 use crate::process::{Background, check};
 use nix::sys::signal::Signal;
@@ -27,23 +28,35 @@ impl KubeletNode {
     /// Starts the node on a new host with the images of a docker-archive, and waits until it is Ready.
     pub fn join(cluster: &mut Cluster, images: &[u8]) -> Self {
         let directory = cluster.server.folder.with_file_name(NAME);
-        fs::create_dir(&directory).expect("create the node's directory");
         let kubeconfig = fs::read_to_string(cluster.server.kubeconfig()).expect("read the kubeconfig");
         let kubeconfig = kubeconfig.replace("https://127.0.0.1:6443", &cluster.server.url());
+
+        let node = Self::start(&cluster.client_host(), directory, &kubeconfig, images, &[]);
+        cluster.node_ready(NAME);
+        node
+    }
+
+    /// Starts the node with its files in the new `directory`, and waits until it has registered with any API server.
+    pub fn start(host: &Host, directory: PathBuf, kubeconfig: &str, images: &[u8], kubelet_flags: &[&str]) -> Self {
+        fs::create_dir(&directory).expect("create the node's directory");
         fs::write(directory.join("kubeconfig"), kubeconfig).expect("write the kubeconfig");
         fs::write(directory.join("images.tar"), images).expect("write the images");
-        let (host, cgroup) = (cluster.client_host(), format!("rk-test-kubelet-{}", std::process::id()));
+        let cgroup = format!("rk-test-kubelet-{}", std::process::id());
         let mut command = host.command("unshare");
         command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh"]);
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/kubelet.sh"));
-        command.args([NAME, &host.address, &cgroup, PAUSE_IMAGE]).current_dir(&directory);
+        command.args([NAME, &host.address, &cgroup, PAUSE_IMAGE]).args(kubelet_flags).current_dir(&directory);
         let mut node = Self { process: Background::start(command, &directory.join("log")), directory, cgroup };
         crate::until("the kubelet starts", START * 2, || {
             assert!(node.process.ended().is_none(), "the node has ended");
             node.process.log().contains("Successfully registered node").then_some(()).ok_or("it has not registered")
         });
-        cluster.node_ready(NAME);
         node
+    }
+
+    /// The process whose only child is the parent of the kubelet, containerd and the shims.
+    pub fn pid(&self) -> u32 {
+        self.process.pid()
     }
 
     /// The equivalent of `/var/log/pods`.

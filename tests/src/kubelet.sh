@@ -1,9 +1,10 @@
 #!/bin/sh
 # Runs containerd and the kubelet, as the first process of a new PID and mount namespace. It keeps all files in the working
 # directory, which has the files `kubeconfig` and `images.tar`.
-# Usage: kubelet.sh NODE-NAME ADDRESS CGROUP PAUSE-IMAGE
+# Usage: kubelet.sh NODE-NAME ADDRESS CGROUP PAUSE-IMAGE [KUBELET-FLAG]...
 set -eu
 name=$1 address=$2 cgroup=$3 pause=$4 here=$PWD
+shift 4
 
 # These paths cannot be configured.
 mkdir logs cni
@@ -88,5 +89,5 @@ unshare --mount --propagation unchanged sh -ec '
         mount --bind "$file" "/proc/sys/${setting%=*}"
     done
     exec kubelet "$@"' kubelet --config kubelet.yaml --kubeconfig kubeconfig --root-dir "$here/kubelet" \
-    --hostname-override "$name" --node-ip "$address" &
+    --hostname-override "$name" --node-ip "$address" "$@" &
 wait $!

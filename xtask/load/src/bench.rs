@@ -31,6 +31,7 @@ pub(crate) mod server;
 mod services;
 mod soak;
 pub(crate) mod start;
+mod streams;
 pub(crate) mod subject;
 mod upstream;
 
@@ -72,6 +73,8 @@ enum Step {
     FullNode,
     /// The Ingress proxy, compared with nginx and HAProxy if they are installed
     Ingress,
+    /// Exec, cp and port-forward, compared with upstream's API server, kubelet and containerd if they are installed
+    Streams,
     /// Create, get and list throughput, compared with upstream's API server if it is installed
     Api,
     /// Latency of an endpoint change among thousands of Services
@@ -120,6 +123,9 @@ pub(crate) struct Args {
     /// Number of ConfigMaps, and of pods for LIST, in the API benchmark
     #[arg(long, default_value_t = 2000)]
     objects: usize,
+    /// Megabytes of each transfer in the streams benchmark
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
+    stream_mb: u32,
     /// Number of PVCs with pods to create at once on ten nodes; a node holds 110 pods
     #[arg(long, default_value_t = 200)]
     claims: usize,
@@ -233,6 +239,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     }
     if wanted(Step::Keyboard) {
         cli_latency::run(rk, &args.dir, report)?;
+    }
+    if wanted(Step::Streams) {
+        streams::run(rk, &args.dir, args.peer_apiserver.as_deref(), args.stream_mb, report)?;
     }
     if wanted(Step::History) {
         history::run(rk, &args.dir, args.idle, report)?;

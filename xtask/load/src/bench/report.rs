@@ -50,6 +50,12 @@ impl Report {
         self.results.push(Row { what: what.to_owned(), value, unit, budget, minimum: None, met });
     }
 
+    /// Adds a value that must reach `minimum`.
+    pub(super) fn add_at_least(&mut self, what: &str, value: f64, unit: &'static str, minimum: f64) {
+        let met = Some(value >= minimum);
+        self.results.push(Row { what: what.to_owned(), value, unit, budget: None, minimum: Some(minimum), met });
+    }
+
     /// Adds a value of work that did not finish. It misses its budget, however low it is.
     pub(super) fn add_timed_out(&mut self, what: &str, value: f64, unit: &'static str, budget: Option<f64>) {
         let met = budget.map(|_| false);

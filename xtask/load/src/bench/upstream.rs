@@ -95,6 +95,26 @@ impl Upstream {
         Self::start(host, parent, program, &["--authorization-mode=RBAC"])
     }
 
+    /// Like [`Upstream::start_apiserver`], for a kubelet on the same host that trusts [`Upstream::ca_file`].
+    pub(super) fn start_for_kubelet(host: &Host, parent: &Path, program: &Path) -> anyhow::Result<Self> {
+        let flags = [
+            "--authorization-mode=RBAC",
+            "--kubelet-client-certificate=user.crt",
+            "--kubelet-client-key=user.key",
+            "--kubelet-preferred-address-types=InternalIP",
+        ];
+        Self::start(host, parent, program, &flags)
+    }
+
+    pub(super) fn ca_file(&self) -> PathBuf {
+        self.directory.join("ca.crt")
+    }
+
+    /// The administrator's kubeconfig.
+    pub(super) fn kubeconfig(&self) -> String {
+        self.kubeconfig.render()
+    }
+
     /// Like [`Upstream::start_apiserver`], and [`Upstream::ready`] then starts the scheduler and the controllers.
     pub(super) fn start_control_plane(
         host: &Host,
@@ -134,13 +154,15 @@ impl Upstream {
         let kubeconfig = Kubeconfig {
             server: format!("https://127.0.0.1:{PORT}"),
             ca_pem: ca.cert_pem().into(),
-            cert_pem: user.cert_pem.into(),
-            key_pem: user.key_pem.into(),
+            cert_pem: user.cert_pem.clone().into(),
+            key_pem: user.key_pem.clone().into(),
         };
         let mut upstream = Self { processes: Vec::new(), pending: Vec::new(), directory, kubeconfig };
         upstream.write("ca.crt", ca.cert_pem())?;
         upstream.write("own.crt", &own.cert_pem)?;
         upstream.write("own.key", &own.key_pem)?;
+        upstream.write("user.crt", &user.cert_pem)?;
+        upstream.write("user.key", &user.key_pem)?;
 
         let mut store = host.command(ETCD);
         store.args(["--data-dir=db", "--name=bench", "--quota-backend-bytes=8589934592"]);
