@@ -87,7 +87,8 @@ impl Client {
     async fn exec_input(&self, bytes: u64) -> anyhow::Result<Duration> {
         let input = self.directory.join("input");
         File::create(&input)?.set_len(bytes)?;
-        let mut command = self.kubectl(&["exec", "-i", self.pod, "--", "dd", "of=/dev/null", "bs=1M"]);
+        let arguments = ["exec", "-i", self.pod, "--", "dd", "of=/dev/null", "bs=1000000", "iflag=fullblock"];
+        let mut command = self.kubectl(&arguments);
         command.stdin(File::open(&input)?);
 
         let began = Instant::now();
@@ -95,7 +96,8 @@ impl Client {
         let duration = began.elapsed();
 
         let summary = String::from_utf8_lossy(&output.stderr);
-        ensure!(summary.contains(&format!("\n{bytes} bytes")), "the pod did not receive {bytes} bytes: {summary}");
+        let expected = format!("{}+0 records in", bytes / 1_000_000);
+        ensure!(summary.lines().any(|line| line == expected), "the pod did not receive {bytes} bytes: {summary}");
 
         Ok(duration)
     }
