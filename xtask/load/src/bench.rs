@@ -114,6 +114,9 @@ pub(crate) struct Args {
     /// Number of startups to measure
     #[arg(long, default_value_t = 3)]
     starts: usize,
+    /// Megabytes of each transfer in the streams benchmark
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
+    stream_mb: u32,
     /// Number of times to create a full node's pods at once
     #[arg(long, default_value_t = 1)]
     bursts: usize,
@@ -123,9 +126,6 @@ pub(crate) struct Args {
     /// Number of ConfigMaps, and of pods for LIST, in the API benchmark
     #[arg(long, default_value_t = 2000)]
     objects: usize,
-    /// Megabytes of each transfer in the streams benchmark
-    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
-    stream_mb: u32,
     /// Number of PVCs with pods to create at once on ten nodes; a node holds 110 pods
     #[arg(long, default_value_t = 200)]
     claims: usize,
