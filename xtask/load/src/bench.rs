@@ -36,6 +36,7 @@ mod services;
 mod soak;
 mod soak_limit;
 pub(crate) mod start;
+mod streams;
 pub(crate) mod subject;
 mod upstream;
 
@@ -81,6 +82,8 @@ enum Step {
     FullNode,
     /// The Ingress proxy, compared with nginx, HAProxy and Traefik if they are installed
     Ingress,
+    /// Exec, cp and port-forward, compared with upstream's API server, kubelet and containerd if they are installed
+    Streams,
     /// Create, get and list throughput, compared with upstream's API server if it is installed
     Api,
     /// Latency of an endpoint change among thousands of Services
@@ -124,6 +127,9 @@ pub(crate) struct Args {
     /// Number of startups to measure
     #[arg(long, default_value_t = 3)]
     starts: usize,
+    /// Megabytes of each transfer in the streams benchmark
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
+    stream_mb: u32,
     /// Number of times to create a full node's pods at once
     #[arg(long, default_value_t = 1)]
     bursts: usize,
@@ -258,6 +264,9 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
     }
     if wanted(Step::Keyboard) {
         cli_latency::run(rk, &args.dir, report)?;
+    }
+    if wanted(Step::Streams) {
+        streams::run(rk, &args.dir, args.peer_apiserver.as_deref(), args.stream_mb, report)?;
     }
     if wanted(Step::History) {
         history::run(rk, &args.dir, args.idle, report)?;

@@ -1,5 +1,6 @@
 //! The agent's end of a tunnel: accepts the streams that the server opens.
 
+use super::frame_writer::FrameWriter;
 use super::{deadlock_guard, keepalive, yamux_config};
 use objects::nodes::uplink::Uplink;
 use std::future::poll_fn;
@@ -13,7 +14,7 @@ pub(crate) async fn accept(
     uplink: Uplink,
     mut handle: impl FnMut(Compat<yamux::Stream>) + Send,
 ) -> Result<(), yamux::ConnectionError> {
-    let (connection, mut pulse) = keepalive::monitor(connection.compat());
+    let (connection, mut pulse) = keepalive::monitor(FrameWriter::new(connection).compat());
     let (connection, relief) = deadlock_guard::guard(connection);
     let mut connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Server);
     pulse = pulse.over(uplink);
