@@ -70,8 +70,15 @@ pub(super) fn run(
         let mut samples: Vec<Vec<Sample>> = paths.iter().map(|_| Vec::new()).collect();
         for _ in 0..ROUNDS {
             for (path, samples) in paths.iter().zip(&mut samples) {
-                let sample = subject::on(path.host, measure(path, transfer, megabytes));
-                samples.push(sample.with_context(|| format!("{}, {}", transfer.name(), path.name))?);
+                let what = format!("{}, {}", transfer.name(), path.name);
+                match subject::on(path.host, measure(path, transfer, megabytes)) {
+                    Ok(sample) => samples.push(sample),
+                    // A failure of the peer must not hide the other results.
+                    Err(error) if path.name == PEER && !error.is::<subject::Interrupted>() => {
+                        eprintln!("bench: {what}: skipping a failed round: {error:#}");
+                    }
+                    Err(error) => return Err(error.context(what)),
+                }
             }
         }
 
@@ -186,19 +193,19 @@ fn cpu_seconds_of_exited_children() -> anyhow::Result<f64> {
 }
 
 fn add_rows(transfer: Transfer, paths: &[StreamPath<'_>], samples: &[Vec<Sample>], report: &mut Report) {
-    let of_peer = paths.iter().position(|path| path.name == PEER).map(|index| &samples[index]);
+    let completed = || paths.iter().zip(samples).filter(|(_, samples)| !samples.is_empty());
+    let rate = |samples: &[Sample]| median(samples.iter().map(|sample| sample.megabytes_per_second));
+    let peer_rate = completed().find(|(path, _)| path.name == PEER).map(|(_, samples)| rate(samples));
 
-    for (path, samples) in paths.iter().zip(samples) {
+    for (path, samples) in completed() {
         let figure = |read: fn(&Sample) -> f64| median(samples.iter().map(read));
-        let what = format!("{}, {}", transfer.name(), path.name);
-        report.add(&what, figure(|sample| sample.megabytes_per_second), "MB/s", None);
+        let what = format!("{}, {}, median of {}", transfer.name(), path.name, samples.len());
+        report.add(&what, rate(samples), "MB/s", None);
         report.add("… CPU time of the server side", figure(|sample| sample.server_cpu_per_gigabyte), "s/GB", None);
         report.add("… CPU time of the client", figure(|sample| sample.client_cpu_per_gigabyte), "s/GB", None);
 
-        if let Some(of_peer) = of_peer.filter(|_| path.name != PEER) {
-            let rounds = samples.iter().zip(of_peer);
-            let ratio = median(rounds.map(|(own, peer)| own.megabytes_per_second / peer.megabytes_per_second));
-            report.add_at_least("… its rate ÷ upstream's", ratio, "×", GOAL);
+        if let Some(peer_rate) = peer_rate.filter(|_| path.name != PEER) {
+            report.add_at_least("… its rate ÷ upstream's", rate(samples) / peer_rate, "×", GOAL);
         }
     }
 }
