@@ -87,7 +87,8 @@ impl Client {
     async fn exec_input(&self, bytes: u64) -> anyhow::Result<Duration> {
         let input = self.directory.join("input");
         File::create(&input)?.set_len(bytes)?;
-        let arguments = ["exec", "-i", self.pod, "--", "dd", "of=/dev/null", "bs=1000000", "iflag=fullblock"];
+        // Behind containerd, dd stops after its first partial block unless it reads from another process.
+        let arguments = ["exec", "-i", self.pod, "--", "sh", "-c", "cat | dd of=/dev/null bs=1000000 iflag=fullblock"];
         let mut command = self.kubectl(&arguments);
         command.stdin(File::open(&input)?);
 
