@@ -73,7 +73,7 @@ pub(super) fn run(
                 let what = format!("{}, {}", transfer.name(), path.name);
                 match subject::on(path.host, measure(path, transfer, megabytes)) {
                     Ok(sample) => samples.push(sample),
-                    // Upstream's stack can truncate stdin. That must not hide the other results.
+                    // A failure of the peer must not hide the other results.
                     Err(error) if path.name == PEER && !error.is::<subject::Interrupted>() => {
                         eprintln!("bench: {what}: skipping a failed round: {error:#}");
                     }
