@@ -20,8 +20,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
-/// One read empties a pipe, or takes a whole frame of input. Only the pages that a read has filled are resident.
+/// One read empties a pipe, or takes a whole frame of input.
 const BUFFER: usize = (64 << 10) + protocol::HEADER;
+/// glibc maps a block of this size instead of clearing it, so only the pages that a read has filled are resident.
+const MAPPED_BLOCK_BYTES: usize = 256 << 10;
 /// Containers use less of the buffer than execs, because most pods write logs, and few transfer files.
 const CONTAINER_OUTPUT_BYTES: usize = 32 << 10;
 /// How long containers may take to exit at host shutdown. It is Kubernetes's default grace period.
@@ -116,7 +118,8 @@ impl Server {
     }
 
     pub(super) fn run(&mut self) -> io::Result<()> {
-        let mut buffer = vec![0; BUFFER];
+        let mut buffer = vec![0; MAPPED_BLOCK_BYTES];
+        buffer.truncate(BUFFER);
         sys::allocator::trim();
         while !self.ending {
             for source in self.wait()? {

@@ -5,6 +5,7 @@
 //! sizes. The design page `builds-and-compatibility.md` has the measurements.
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mimalloc::MiMalloc;
@@ -123,16 +124,18 @@ pub(crate) fn use_mimalloc() {
 
 /// Tunes both allocators for a multi-threaded process that is idle most of the time.
 pub(crate) fn tune() {
-    const MAX_ARENAS: i32 = 2;
     const STATISTICS_LAG_BYTES: libc::c_long = 256 << 10;
+
+    // A free block is reused only within its arena, but threads that share an arena wait for each other.
+    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let arenas = i32::try_from(cpus / 2).unwrap_or(i32::MAX).clamp(2, 8);
 
     // SAFETY: only sets integer options, before other threads exist. A rejected option keeps its old value.
     unsafe {
         // A full page that no thread owns is released by the thread that empties it. An idle owner would keep it.
         mimalloc::sys::mi_option_set_default(mimalloc::sys::mi_option_page_full_retain, 0);
         mimalloc::sys::mi_option_set_default(mimalloc::sys::mi_option_stats_merge_threshold, STATISTICS_LAG_BYTES);
-        // glibc would otherwise keep an arena for each thread, and a free block is reused only within its arena.
-        libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
+        libc::mallopt(libc::M_ARENA_MAX, arenas);
     }
 }
 
