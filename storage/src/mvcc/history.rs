@@ -9,7 +9,7 @@ use crate::error::WatchError;
 use crate::types::{Event, Revision, WatchBatch};
 
 /// A replay ends after this many bytes of values, because old values are rebuilt from deltas and so take new memory.
-const MAX_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 64 << 10;
 
 /// The matching changes, and the revision at which to continue.
 pub(crate) struct Replay {
@@ -73,12 +73,12 @@ mod tests {
     fn replays_large_values_in_small_steps() {
         let mut mvcc = Mvcc::default();
         for _ in 0..100 {
-            mvcc.write(&Bytes::from("key"), Some(vec![7; 50_000].into()), 0);
+            mvcc.write(&Bytes::from("key"), Some(vec![7; 3000].into()), 0);
             mvcc.skip(1);
         }
 
         let replay = mvcc.replay(b"key", None, 1, 100).unwrap();
 
-        assert_eq!((replay.batches.len(), replay.next), (11, 12));
+        assert_eq!((replay.batches.len(), replay.next), (12, 13));
     }
 }

@@ -8,6 +8,9 @@ use super::{Mvcc, Version, Versions};
 use crate::error::RangeError;
 use crate::types::{KeyValue, RangeRequest, RangeResponse, Revision};
 
+/// A step ends early after it has rebuilt this many bytes from deltas, because that blocks writers.
+const STEP_REBUILT_BYTES: usize = 256 << 10;
+
 /// Both ends of a range of keys.
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
@@ -107,15 +110,21 @@ impl Mvcc {
         let (from, to) = bounds(&request.key, request.end.as_deref())?;
         let from = after.map_or(from, Bound::Excluded);
         let limit = if request.limit == 0 { usize::MAX } else { request.limit };
+        let is_step = keys != usize::MAX;
+        let mut rebuilt_bytes = 0;
         let mut last: Option<&Bytes> = None;
         for (seen, (key, versions)) in self.keys.range((from, to)).enumerate() {
-            if seen == keys {
+            if seen == keys || (is_step && rebuilt_bytes >= STEP_REBUILT_BYTES) {
                 return Some(last?.clone());
             }
             last = Some(key);
             let Some(position) = versions.position_at(at) else { continue };
             response.count += 1;
             if response.kvs.len() < limit {
+                let version = &versions.all()[position];
+                if version.whole_value().is_none() {
+                    rebuilt_bytes += version.value_len();
+                }
                 response.kvs.extend(answer(request, key, versions, position));
             }
         }
@@ -154,6 +163,26 @@ mod tests {
             apply(&mut mvcc, Op::put(format!("k{number:02}"), "old"));
         }
         mvcc
+    }
+
+    #[test]
+    fn a_step_rebuilds_few_old_values() {
+        let mut mvcc = Mvcc::default();
+        let mut write_all = |last_byte| {
+            for number in 0..20 {
+                apply(&mut mvcc, Op::put(format!("k{number:02}"), [vec![0; 60_000], vec![last_byte]].concat()));
+            }
+            mvcc.revision
+        };
+        let old = write_all(1);
+        write_all(2);
+
+        let request = RangeRequest { revision: Some(old), ..RangeRequest::prefix("k") };
+        let mut scan = RangeScan::new(request.clone());
+        let steps: Vec<_> = (0..4).map(|_| scan.step(&mvcc, 1024).unwrap()).collect();
+
+        assert!(steps[..3].iter().all(Option::is_none));
+        assert_eq!(steps[3].as_ref().unwrap().kvs, mvcc.range(&request).unwrap().kvs);
     }
 
     #[test]

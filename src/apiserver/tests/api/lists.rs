@@ -1,6 +1,7 @@
 //! Lists: selectors, pages, revisions, views.
 
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::server::{Client, Server};
 
@@ -91,6 +92,40 @@ async fn exact_resource_version_returns_old_state() {
     assert_eq!(names(&present), ["m01"]);
     let (code, refused) = admin.get(&format!("{MAPS}?resourceVersionMatch=Exact")).await;
     assert_eq!(code, 422, "{refused}");
+}
+
+#[tokio::test]
+async fn unread_lists_of_old_values_use_up_the_request_memory() {
+    let server = Server::start().await;
+    let admin = server.admin();
+    let mut version = Value::Null;
+    for number in 0..300 {
+        let map = json!({"metadata": {"name": format!("m{number}")}, "data": {"a": "x".repeat(60_000)}});
+        version = admin.create(MAPS, map).await["metadata"]["resourceVersion"].take();
+    }
+    for number in 0..300 {
+        let patch = json!({"data": {"b": "new"}});
+        assert_eq!(admin.patch(&format!("{MAPS}/m{number}"), "application/merge-patch+json", patch).await.0, 200);
+    }
+
+    let query = format!("resourceVersion={}&resourceVersionMatch=Exact", version.as_str().unwrap());
+    let request = format!("GET {MAPS}?{query} HTTP/1.1\r\nhost: localhost\r\n\r\n");
+    let mut unread = Vec::new();
+    loop {
+        let mut connection = server.connect("admin", "system:masters", &["http/1.1"]).await;
+        let mut status = [0; "HTTP/1.1 200".len()];
+        connection.write_all(request.as_bytes()).await.unwrap();
+        // If the values fit but the first chunk of the response does not, the server closes the connection.
+        if connection.read_exact(&mut status).await.is_err() || status.ends_with(b"429") {
+            break;
+        }
+
+        assert!(status.ends_with(b"200"), "{}", String::from_utf8_lossy(&status));
+        unread.push(connection);
+        assert!(unread.len() < 40, "lists of 18 MB are not charged");
+    }
+
+    assert!(unread.len() >= 8, "{}", unread.len());
 }
 
 #[tokio::test]

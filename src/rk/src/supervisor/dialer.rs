@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
-/// The same as the window of a tunnel stream, which the API server charges to the user.
-const PIPE_BYTES: usize = 256 << 10;
+/// Both directions together hold as much as the window of a tunnel stream, which the API server charges to the user.
+const PIPE_BYTES: usize = 128 << 10;
 
 /// The local node is set once it has started.
 #[derive(Clone, Default)]

@@ -41,6 +41,8 @@ pub(crate) struct CacheEntry {
     pod: OnceLock<Option<Box<PodSummary>>>,
     /// The ID of the CRD schema that the object was last checked against. The lowest bit says whether it conforms.
     schema_check: AtomicU64,
+    /// For a Node, whether only heartbeat times have changed since its previous version. Computed on first use.
+    pub(crate) is_heartbeat: OnceLock<bool>,
 }
 
 impl CacheEntry {
@@ -63,6 +65,7 @@ impl CacheEntry {
             encodings: CachedEncodings::default(),
             pod: OnceLock::new(),
             schema_check: AtomicU64::new(0),
+            is_heartbeat: OnceLock::new(),
         }
     }
 
@@ -78,6 +81,7 @@ impl CacheEntry {
             encodings: CachedEncodings::default(),
             pod: OnceLock::new(),
             schema_check: AtomicU64::new(0),
+            is_heartbeat: OnceLock::new(),
         }
     }
 

@@ -36,6 +36,8 @@ const HOP_BY_HOP_HEADERS: [&str; 7] =
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// The memory of an unread stream: this buffer plus the tunnel's window of 256 KiB.
 const STREAM_MEMORY_BYTES: usize = READ_BUFFER_BYTES + (256 << 10);
+/// An upgraded connection also holds a chunk for each direction.
+const UPGRADE_MEMORY_BYTES: usize = 2 * relay::CHUNK_BYTES;
 /// How long the backend may take to read the remaining input after a write to the client has failed.
 const INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -64,7 +66,8 @@ impl ProxyRequest {
         };
         // Charge the stream to the user, so that one user's streams cannot crowd out others.
         let reservation = call.api.memory.reserve(&call.user.name)?;
-        reservation.grow(STREAM_MEMORY_BYTES)?;
+        let wants_upgrade = call.headers().contains_key(UPGRADE);
+        reservation.grow(STREAM_MEMORY_BYTES + if wants_upgrade { UPGRADE_MEMORY_BYTES } else { 0 })?;
         let shaken = egress::http1::handshake(stream, Some(READ_BUFFER_BYTES)).await;
         let (mut sender, connection) = shaken.map_err(unreachable)?;
         let held = reservation.clone();
@@ -73,7 +76,6 @@ impl ProxyRequest {
             connection.await;
         });
         let upgrade = call.head.extensions.remove::<OnUpgrade>();
-        let wants_upgrade = call.headers().contains_key(UPGRADE);
         let mut request: Request<RequestBody> = Request::new(call.take_body().unwrap_or_else(empty));
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.uri.clone();

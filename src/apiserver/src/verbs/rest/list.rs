@@ -34,7 +34,7 @@ use crate::{
     verbs::request_context::RequestContext,
 };
 
-/// The maximum number of objects to read at once when the selector filters most of them out.
+/// The maximum number of objects to read at once.
 const MAX_SCAN_BATCH: usize = 500;
 
 /// Objects to send, in key order.
@@ -287,10 +287,9 @@ fn page_from_store(
     }
     let mut entries = Vec::new();
     loop {
-        let wanted = if limit == 0 {
-            0
-        } else {
-            (limit - entries.len()).max(if selection.is_empty() { 1 } else { MAX_SCAN_BATCH })
+        let wanted = match limit > 0 && selection.is_empty() {
+            true => (limit - entries.len()).min(MAX_SCAN_BATCH),
+            false => MAX_SCAN_BATCH,
         };
         let request = RangeRequest {
             key: start.clone().into(),
@@ -299,7 +298,8 @@ fn page_from_store(
             limit: wanted,
             ..RangeRequest::default()
         };
-        let range = call.api.config.store.range(&request).map_err(|error| range_status(error, &from.start))?;
+        let mut range = call.api.config.store.range(&request).map_err(|error| range_status(error, &from.start))?;
+        charge_rebuilt_values(call, &mut range.kvs)?;
         for (index, kv) in range.kvs.iter().enumerate() {
             let Some(key) = kv.key.get(kind.len()..).and_then(|key| std::str::from_utf8(key).ok()) else { continue };
             let entry = CacheEntry::new(key, kv, &resource.projector, call.api.watch_cache.encryption());
@@ -321,6 +321,17 @@ fn page_from_store(
             _ => return Ok(Page { entries, revision, next: None, remaining: None }),
         }
     }
+}
+
+/// The store shares a current value with the request, but rebuilds most old values in new memory.
+fn charge_rebuilt_values(call: &RequestContext, kvs: &mut [storage::KeyValue]) -> Result<(), Status> {
+    let Some(reservation) = &call.reservation else { return Ok(()) };
+
+    for kv in kvs.iter_mut().filter(|kv| kv.value.is_unique()) {
+        kv.value = reservation.track(std::mem::take(&mut kv.value))?;
+    }
+
+    Ok(())
 }
 
 /// Upstream's error for a failed range read. A list that was continuing from `start` gets a token to continue

@@ -437,10 +437,16 @@ impl Watcher {
     }
 }
 
+/// All watches share the result. An unusually large Node is not parsed, because an omitted event has no backpressure.
 fn is_node_heartbeat(old: &CacheEntry, new: &CacheEntry) -> bool {
-    let (Ok(old), Ok(new)) = (old.decode(), new.decode()) else { return false };
+    const MAX_NODE_BYTES: usize = 64 << 10;
 
-    managed_fields::only_heartbeats_differ(&new, &old)
+    let compare = || match (old.decode(), new.decode()) {
+        (Ok(old), Ok(new)) => managed_fields::only_heartbeats_differ(&new, &old),
+        _ => false,
+    };
+
+    old.value.len().max(new.value.len()) <= MAX_NODE_BYTES && *new.is_heartbeat.get_or_init(compare)
 }
 
 #[cfg(test)]
