@@ -77,7 +77,7 @@ async fn exec_that_only_writes_blocks_its_input() {
     let host = Host::new().await;
     let pod = host.pod("flood").await;
     let id = host.start(&pod, long_running("c")).await;
-    let spec = ExecSpec { stdin: true, ..command(&["dd", "if=/dev/zero", "bs=65536"]) };
+    let spec = ExecSpec { stdin: true, ..command(&["cat", "/dev/zero"]) };
     let mut session = host.runtime.exec(&id, spec).await.unwrap();
     let mut stdin = session.stdin.take().unwrap();
     let mut stdout = session.stdout.take().unwrap().take(64 << 20);

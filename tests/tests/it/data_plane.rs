@@ -269,6 +269,8 @@ fn no_request_fails_when_rk_restarts_or_is_upgraded() {
     cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &events, |text| PROCESSES.iter().all(|name| text.contains(name))));
     assert_requests_wait_for_replacements(&cluster, &clients.outside, proxy).expect("the requests get responses");
 
+    // The audit expects an idle cluster.
+    drop(clients);
     cluster.audit_early();
     cluster.server.stop(Signal::SIGKILL);
     check(&mut cluster.server.kill_all(), None).expect("kill-all succeeds");
