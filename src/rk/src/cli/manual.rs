@@ -139,7 +139,11 @@ fn is_called(flag: &Arg, name: &str) -> bool {
 
 /// Whether `key` is a key of `config.yaml`. A server has all keys of an agent.
 fn is_setting(rk: &Command, key: &str) -> bool {
-    rk.find_subcommand("server").unwrap().get_arguments().any(|flag| is_called(flag, key))
+    is_setting_of(rk, "server", key) || is_setting_of(rk, "agent", key)
+}
+
+fn is_setting_of(rk: &Command, role: &str, key: &str) -> bool {
+    rk.find_subcommand(role).unwrap().get_arguments().any(|flag| is_called(flag, key))
 }
 
 /// Turns inline code such as `max-pods: 50` into a configuration file. Kubernetes fields have no hyphens.
@@ -169,7 +173,10 @@ fn read(rk: &Command, block: &str, path: &Path) -> anyhow::Result<()> {
             ensure!(is_setting(rk, key.trim_end_matches('+')), "rk has no setting {key:?}");
         }
 
-        let typed = vec!["rk".into(), "server".into(), format!("--config={}", path.display()).into()];
+        let is_for_servers = keys(&text)?.iter().all(|key| is_setting_of(rk, "server", key.trim_end_matches('+')));
+        let role: &[&str] = if is_for_servers { &["server"] } else { &["agent", "--server=https://server:6443"] };
+        let config = format!("--config={}", path.display());
+        let typed = [&["rk"], role, &[config.as_str()]].concat().into_iter().map(Into::into).collect();
         rk.clone().try_get_matches_from(file::merge(rk, typed)?)?;
         return Ok(());
     }
