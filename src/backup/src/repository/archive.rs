@@ -1,5 +1,7 @@
 //! Saves a sequence of files as a restic snapshot, and fails if a single file is lost.
 
+mod small_files;
+
 use super::Repository;
 use super::backend::{Backend, from_rustic};
 use super::catalog;
@@ -82,35 +84,83 @@ impl Archiver {
         parent: Option<SnapshotId>,
         files: Files,
     ) -> Result<SnapshotFile, Failure> {
-        let index = self.index().map_err(Failure::Repository)?;
-        let mut options = BackupOptions::default().no_scan(true);
-        // This makes `rustic_core` 0.13 compare inodes, because its condition is inverted. Without the comparison, the
-        // files of two swapped directories could look unchanged.
-        options.parent_opts.ignore_inode = true;
-        options.parent_opts.force = parent.is_none();
-        options.parent_opts.parents = parent.map(catalog::hex).into_iter().collect();
+        self.save_all(root, files, |archiver, entries, _| {
+            let index = archiver.index()?;
+            archiver.save(&index, snapshot, root, parent, entries)
+        })
+    }
+
+    /// Like [`Archiver::archive`], but faster for many small files that have no parent.
+    pub(super) fn archive_volume(
+        &mut self,
+        snapshot: SnapshotFile,
+        root: &Path,
+        parent: Option<SnapshotId>,
+        files: Files,
+    ) -> Result<SnapshotFile, Failure> {
+        if parent.is_some() {
+            return self.archive(snapshot, root, parent, files);
+        }
+
+        self.save_all(root, files, |archiver, entries, progress| {
+            small_files::save_small_files_first(archiver, snapshot, root, entries, progress)
+        })
+    }
+
+    /// Passes the files to `save`, and checks that its snapshot has all of them.
+    fn save_all(
+        &mut self,
+        root: &Path,
+        files: Files,
+        save: impl FnOnce(&mut Self, SourceEntries, &Arc<Progress>) -> anyhow::Result<SnapshotFile>,
+    ) -> Result<SnapshotFile, Failure> {
         let progress = Arc::new(Progress {
             backend: self.session.backend.clone(),
             error: OnceLock::new(),
             files: AtomicU64::new(0),
             deadline: self.deadline,
         });
-        let source = Source::new(root, files, self.memory_limit, &progress);
-        let saved = index.archive(&options, &source, snapshot, &[root.to_owned()]);
-        drop(index);
-        let saved = self.session.written(saved).map_err(Failure::Repository)?;
+        let entries = source_entries(root, files, self.memory_limit, &progress);
+
+        let saved = save(self, entries, &progress).map_err(Failure::Repository)?;
+        if let Some(error) = progress.error.get() {
+            return Err(Failure::Source(anyhow!("{error}")));
+        }
+
+        let listed = progress.files.load(Ordering::Relaxed);
+        let processed = saved.summary.as_ref().map_or(0, |summary| summary.total_files_processed);
+        if listed != processed {
+            return Err(Failure::Source(anyhow!("only {processed} of {listed} files were saved")));
+        }
+
+        Ok(saved)
+    }
+
+    /// Runs `rustic_core`'s archiver, which omits the files that it cannot read.
+    fn save(
+        &mut self,
+        index: &Indexed,
+        snapshot: SnapshotFile,
+        root: &Path,
+        parent: Option<SnapshotId>,
+        entries: SourceEntries,
+    ) -> anyhow::Result<SnapshotFile> {
+        let mut options = BackupOptions::default().no_scan(true);
+        // This makes `rustic_core` 0.13 compare inodes, because its condition is inverted. Without the comparison, the
+        // files of two swapped directories could look unchanged.
+        options.parent_opts.ignore_inode = true;
+        options.parent_opts.force = parent.is_none();
+        options.parent_opts.parents = parent.map(catalog::hex).into_iter().collect();
+
+        let source = Source(Mutex::new(Some(entries)));
+        let saved = self.session.written(index.archive(&options, &source, snapshot, &[root.to_owned()]))?;
+
         let summary = saved.summary.clone().unwrap_or_default();
         if summary.data_added > 0 {
             self.index = None;
         }
         self.added_bytes += summary.data_added_packed;
-        if let Some(error) = progress.error.get() {
-            return Err(Failure::Source(anyhow!("{error}")));
-        }
-        let (listed, processed) = (progress.files.load(Ordering::Relaxed), summary.total_files_processed);
-        if listed != processed {
-            return Err(Failure::Source(anyhow!("only {processed} of {listed} files were saved")));
-        }
+
         Ok(saved)
     }
 
@@ -154,46 +204,53 @@ impl Progress {
         }
         self.error.get().is_some() || self.backend.has_failed()
     }
-}
 
-type SourceEntries = Box<dyn Iterator<Item = RusticResult<ReadSourceEntry<Content>>> + Send>;
-
-struct Source(Mutex<Option<SourceEntries>>);
-
-impl Source {
-    fn new(root: &Path, mut files: Files, memory_limit: u64, progress: &Arc<Progress>) -> Self {
-        let parent = root.parent().filter(|parent| parent.parent().is_some());
-        let parent =
-            parent.map(|path| ReadSourceEntry { path: path.into(), node: node(path, &directory("")), open: None });
-        let (root, progress) = (root.to_owned(), progress.clone());
-        let mut open = OpenDirectories { levels: Vec::new(), memory: 0, memory_limit };
-        let entries = std::iter::from_fn(move || {
-            if progress.has_failed() {
-                return None;
-            }
-            let next = files.next()?.map_err(anyhow::Error::from).and_then(|file| open.add(&file.0).map(|()| file));
-            let (entry, reader) = next.map_err(|error| progress.error.get_or_init(|| format!("{error:#}"))).ok()?;
-            let path: PathBuf = root.iter().chain(&entry.path).collect();
-            let node = node(&path, &entry);
-            progress.files.fetch_add(u64::from(!node.is_dir()), Ordering::Relaxed);
-            let open = node.is_file().then(|| Content { reader, progress: progress.clone() });
-            Some(ReadSourceEntry { path, node, open })
-        });
-        Self(Mutex::new(Some(Box::new(parent.into_iter().chain(entries.fuse()).map(Ok)))))
+    fn record_error<T>(&self, result: anyhow::Result<T>) -> Option<T> {
+        result.map_err(|error| self.error.get_or_init(|| format!("{error:#}"))).ok()
     }
 }
 
+type SourceEntry = ReadSourceEntry<Content>;
+type SourceEntries = Box<dyn Iterator<Item = SourceEntry> + Send>;
+
+/// Converts and counts the entries. They end at the first error, which `progress` records.
+fn source_entries(root: &Path, mut files: Files, memory_limit: u64, progress: &Arc<Progress>) -> SourceEntries {
+    let parent = root.parent().filter(|parent| parent.parent().is_some());
+    let parent = parent.map(|path| SourceEntry { path: path.into(), node: node(path, &directory("")), open: None });
+    let root = root.to_owned();
+    let progress = progress.clone();
+    let mut open = OpenDirectories { levels: Vec::new(), memory: 0, memory_limit };
+
+    let entries = std::iter::from_fn(move || {
+        if progress.has_failed() {
+            return None;
+        }
+
+        let next = files.next()?.map_err(anyhow::Error::from).and_then(|file| open.add(&file.0).map(|()| file));
+        let (entry, reader) = progress.record_error(next)?;
+        let path: PathBuf = root.iter().chain(&entry.path).collect();
+        let node = node(&path, &entry);
+        progress.files.fetch_add(u64::from(!node.is_dir()), Ordering::Relaxed);
+
+        let open = node.is_file().then(|| Content { reader, progress: progress.clone() });
+        Some(SourceEntry { path, node, open })
+    });
+    Box::new(parent.into_iter().chain(entries.fuse()))
+}
+
+struct Source(Mutex<Option<SourceEntries>>);
+
 impl ReadSource for Source {
     type Open = Content;
-    type Iter = SourceEntries;
+    type Iter = Box<dyn Iterator<Item = RusticResult<SourceEntry>> + Send>;
 
     fn size(&self) -> RusticResult<Option<u64>> {
         Ok(None)
     }
 
-    fn entries(&self) -> SourceEntries {
+    fn entries(&self) -> Self::Iter {
         let entries = self.0.lock().take();
-        entries.unwrap_or_else(|| Box::new(std::iter::empty()))
+        Box::new(entries.into_iter().flatten().map(Ok))
     }
 }
 

@@ -61,6 +61,11 @@ impl Backend {
         self.held.lock().clear();
     }
 
+    /// Drops the held files of one type.
+    pub(super) fn discard_type(&self, tpe: FileType) {
+        self.held.lock().retain(|(held, ..)| *held != tpe);
+    }
+
     /// Whether a write has failed since the last [`Backend::take_failure`].
     pub(super) fn has_failed(&self) -> bool {
         self.failure.lock().is_some()

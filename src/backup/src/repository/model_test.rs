@@ -91,7 +91,7 @@ impl VolumeSource for Nodes {
         let data = if live.fault.is_some() { "torn" } else { &live.data };
         let error = (live.fault == Some(Fault::Unreadable)).then(|| Err(io::Error::other("I/O error")));
         let files = files(live.modified, vec![("data".into(), data.into())]).chain(error);
-        archiver.archive(template.clone(), root, parent, Box::new(files))
+        archiver.archive_volume(template.clone(), root, parent, Box::new(files))
     }
 }
 

@@ -203,7 +203,7 @@ impl VolumeSource for Nodes<'_> {
             let files = files.map_err(|error| Failure::Source(error.into()))?;
             let files =
                 files.map(|file| file.map(|(entry, content)| (entry, Box::new(content) as Box<dyn Read + Send>)));
-            let snapshot = archiver.archive(template.clone(), root, parent, Box::new(files))?;
+            let snapshot = archiver.archive_volume(template.clone(), root, parent, Box::new(files))?;
             reader.check().map(|()| snapshot).map_err(|error| Failure::Source(error.into()))
         };
 
