@@ -135,7 +135,7 @@ impl ApiServer {
         });
         port.tasks.spawn(port.watch_cache.clone().run(port.stop.clone()));
         port.tasks.spawn(port.watch_cache.clone().expire_events(port.stop.clone()));
-        port.tasks.spawn(port.watch_cache.clone().expire_recent_writes(port.stop.clone()));
+        port.tasks.spawn(port.watch_cache.clone().shrink_histories(port.stop.clone()));
         port.tasks.spawn(port.watch_cache.clone().evict_unused_encodings(port.stop.clone()));
         port.tasks.spawn(port.exclusions.clone().run_sync(port.stop.clone()));
         Ok(ApiServer { port })

@@ -15,7 +15,6 @@ pub(crate) mod notify;
 pub(crate) mod packed;
 pub(crate) mod pod_refs;
 pub(crate) mod projection;
-mod recent_writes;
 mod sync;
 
 use std::{
@@ -33,7 +32,7 @@ use storage::{RangeRequest, Revision, Store, StoreError};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::{decoded_size::DecodedForm, recent_writes::RecentWrites, sync::PendingLog};
+use self::{decoded_size::DecodedForm, sync::PendingLog};
 pub(crate) use self::{
     encodings::ProtobufBudget, entry::CacheEntry, event_history::Change, kind::KindCache, projection::Projector,
 };
@@ -51,11 +50,8 @@ const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(100);
 const EVENT_HISTORY_TTL: Duration = Duration::from_secs(75);
 /// The Retry-After value while the store is closed.
 const RETRY_AFTER_SECONDS: u32 = 1;
-/// The parsed objects of recent updates may use the limit for encodings divided by this: at most 4 MiB.
-const RECENT_WRITES_DIVISOR: usize = 16;
-/// The longest time that they are kept, and the time after which a large event history shrinks. Updates in a row follow
-/// each other much sooner, and watches that keep up have read a change by then.
-const RECENT_WRITES_TTL: Duration = Duration::from_secs(5);
+/// The time after which a large event history shrinks. Watches that keep up have read a change by then.
+const SHRINK_DELAY: Duration = Duration::from_secs(5);
 
 type Kinds = HashMap<Box<str>, Arc<KindCache>>;
 
@@ -73,7 +69,6 @@ pub(crate) struct WatchCache {
     behind: Notify,
     /// The memory budget for cached protobuf encodings.
     protobuf_budget: Arc<ProtobufBudget>,
-    recent_writes: RecentWrites,
     has_built_in_kinds: AtomicBool,
 }
 
@@ -83,24 +78,8 @@ impl WatchCache {
         let revision = watch::Sender::new(store.revision());
         let encryption = Arc::new(encryption);
         let (kinds, log, behind) = (RwLock::default(), std::sync::Mutex::default(), Notify::new());
-        let recent_writes = RecentWrites::new(protobuf_budget.limit() / RECENT_WRITES_DIVISOR);
         let has_built_in_kinds = AtomicBool::new(false);
-        Arc::new(WatchCache {
-            store,
-            encryption,
-            kinds,
-            revision,
-            log,
-            behind,
-            protobuf_budget,
-            recent_writes,
-            has_built_in_kinds,
-        })
-    }
-
-    /// The parsed objects of recent updates.
-    pub(crate) fn recent_writes(&self) -> &RecentWrites {
-        &self.recent_writes
+        Arc::new(WatchCache { store, encryption, kinds, revision, log, behind, protobuf_budget, has_built_in_kinds })
     }
 
     /// Encrypts and decrypts stored values.
@@ -166,7 +145,6 @@ impl WatchCache {
         gauges.store_history.set(self.store.history_bytes().cast_signed());
         gauges.events.set(signed(self.kind("events").map_or(0, |cache| cache.object_bytes().json)));
         gauges.cache_encodings.set(signed(self.protobuf_budget.used()));
-        gauges.cache_parsed.set(signed(self.recent_writes.size()));
 
         let kinds: Vec<_> = self.kinds().values().cloned().collect();
         gauges.cache_entries.set(signed(kinds.iter().map(|cache| cache.object_bytes().entries).sum()));
@@ -270,14 +248,12 @@ impl WatchCache {
         }
     }
 
-    /// Frees the parsed objects of recent updates, and shrinks the event histories, until `stop` is cancelled. Sleeps
-    /// while nothing changes.
-    pub(crate) async fn expire_recent_writes(self: Arc<Self>, stop: CancellationToken) {
+    /// Shrinks the event histories until `stop` is cancelled. Sleeps while nothing changes.
+    pub(crate) async fn shrink_histories(self: Arc<Self>, stop: CancellationToken) {
         let mut revisions = self.revisions();
         while let Some(Ok(())) = stop.run_until_cancelled(revisions.changed()).await {
             let seen = *revisions.borrow_and_update();
-            stop.run_until_cancelled(tokio::time::sleep(RECENT_WRITES_TTL)).await;
-            self.recent_writes.clear();
+            stop.run_until_cancelled(tokio::time::sleep(SHRINK_DELAY)).await;
             // Changes during the sleep start another round.
             self.kinds().values().for_each(|cache| cache.shrink_history(seen));
         }
@@ -381,25 +357,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn recent_writes_are_freed_soon_after_the_last_change() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(storage::Config::new(dir.path(), 1)).await.unwrap();
-        let watch_cache = WatchCache::new(store, Encryption::none(), ProtobufBudget::new(1 << 30));
-        tokio::time::pause();
-        let pass = |time| tokio::time::timeout(time, std::future::pending::<()>());
-        tokio::spawn(watch_cache.clone().expire_recent_writes(CancellationToken::new()));
-        let (key, value) = (bytes::Bytes::from_static(b"a"), bytes::Bytes::from_static(b"{}"));
-        let kv = storage::KeyValue { key, value, create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
-        for (time, is_kept) in [(RECENT_WRITES_TTL / 2, true), (RECENT_WRITES_TTL * 2, false)] {
-            assert!(pass(RECENT_WRITES_TTL * 2).await.is_err());
-            watch_cache.recent_writes.insert(kv.key.clone(), kv.value.clone(), serde_json::json!({}), ("v1", "K"));
-            watch_cache.revision.send_modify(|revision| *revision += 1);
-            assert!(pass(time).await.is_err());
-            assert_eq!(watch_cache.recent_writes.take(&kv).is_some(), is_kept);
-        }
-    }
-
-    #[tokio::test]
     async fn a_large_history_shrinks_soon_after_a_burst() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(storage::Config::new(dir.path(), 1)).await.unwrap();
@@ -407,8 +364,8 @@ mod tests {
         let cache = watch_cache.kind("configmaps").unwrap();
         tokio::time::pause();
         let pass = |time| tokio::time::timeout(time, std::future::pending::<()>());
-        tokio::spawn(watch_cache.clone().expire_recent_writes(CancellationToken::new()));
-        assert!(pass(RECENT_WRITES_TTL).await.is_err());
+        tokio::spawn(watch_cache.clone().shrink_histories(CancellationToken::new()));
+        assert!(pass(SHRINK_DELAY).await.is_err());
 
         let before = watch_cache.revision();
         let value = bytes::Bytes::from(serde_json::json!({"data": {"a": "x".repeat(10_000)}}).to_string());
@@ -419,9 +376,9 @@ mod tests {
         }
         watch_cache.revision.send_replace(before + 200);
 
-        assert!(pass(RECENT_WRITES_TTL / 2).await.is_err());
+        assert!(pass(SHRINK_DELAY / 2).await.is_err());
         assert!(cache.after(before).is_ok());
-        assert!(pass(RECENT_WRITES_TTL).await.is_err());
+        assert!(pass(SHRINK_DELAY).await.is_err());
         assert!(cache.history_bytes() < 300_000, "{}", cache.history_bytes());
         assert!(cache.after(before + 190).is_ok());
     }

@@ -62,16 +62,6 @@ fn write(object: &Value, api_version: &str, kind: &str, max: usize) -> Result<By
     Ok(Bytes::copy_from_slice(&out))
 }
 
-/// Changes an object in the way that encoding and decoding it would, apart from its resourceVersion.
-pub(crate) fn normalize(object: &mut Value, api_version: &str, kind: &str) {
-    metadata_mut(object).remove("selfLink");
-    for (name, value) in [("apiVersion", api_version), ("kind", kind)] {
-        if object[name] != value {
-            object[name] = value.into();
-        }
-    }
-}
-
 fn write_header(out: &mut Vec<u8>, api_version: &str, kind: &str) {
     out.extend_from_slice(b"{\"apiVersion\":\"");
     out.extend_from_slice(api_version.as_bytes());

@@ -49,10 +49,6 @@ impl ProtobufBudget {
         Arc::new(ProtobufBudget { limit, bytes: AtomicUsize::new(0), non_empty: Notify::new() })
     }
 
-    pub(super) fn limit(&self) -> usize {
-        self.limit
-    }
-
     pub(super) fn used(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }

@@ -9,7 +9,6 @@ pub(crate) struct MemoryGauges {
     pub(crate) cache_entries: Gauge,
     pub(crate) cache_history: Gauge,
     pub(crate) cache_encodings: Gauge,
-    pub(crate) cache_parsed: Gauge,
 }
 
 impl MemoryGauges {
@@ -21,7 +20,6 @@ impl MemoryGauges {
             ("rk_watch_cache_entry_bytes", "Memory of the watch cache's entries, without JSON", &gauges.cache_entries),
             ("rk_watch_cache_history_bytes", "Memory of replaced objects in the watch history", &gauges.cache_history),
             ("rk_watch_cache_encoding_bytes", "Memory of objects encoded for clients", &gauges.cache_encodings),
-            ("rk_watch_cache_parsed_bytes", "Memory of recently updated objects in parsed form", &gauges.cache_parsed),
         ] {
             registry.register(name, help, gauge.clone());
         }

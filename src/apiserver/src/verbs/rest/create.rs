@@ -165,6 +165,9 @@ async fn create_with(
         quota_lock.iter().for_each(|quota_lock| quota_lock.guard(&mut extra));
         let contended = !extra.is_empty();
         let write = ConditionalWrite { key: key.clone(), value: stored, expected: 0, durability: Durability::Synced };
+
+        // Many requests can wait for the store at once. Memory that is freed now is reused while it is in the CPU cache.
+        drop(value);
         match store::write_as_is(api, resource, write, extra).await? {
             WriteOutcome::At(revision) => {
                 if quota_lock.is_some() {

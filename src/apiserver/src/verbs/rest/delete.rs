@@ -89,11 +89,7 @@ pub(crate) async fn delete_object(
     for _ in 0..MAX_ATTEMPTS {
         let kv = store::read_for_delete(api, scope).await?.ok_or_else(|| scope.not_found())?;
         let value = conversion::convert_for_delete(api, &scope.resource, &kv.value).await;
-        let converted = KeyValue { value, ..kv.clone() };
-        let old = match api.watch_cache.recent_writes().take(&converted) {
-            Some(old) => old,
-            None => encoded::decode(&converted.value, kv.mod_revision)?,
-        };
+        let old = encoded::decode(&value, kv.mod_revision)?;
         // Check the preconditions first, so that admission never sees the wrong object.
         deletion::check_preconditions(&*scope.resource.strategy, &old, options)?;
         let mut review = AdmissionContext {

@@ -197,10 +197,7 @@ pub(crate) async fn apply(
         let mut kv = found.ok_or_else(|| scope.not_found())?;
         let is_outdated = conversion::is_outdated(&scope.resource, &kv.value);
         kv.value = conversion::to_request_version(change.api, &scope.resource, &kv.value).await?;
-        let mut old = match change.api.watch_cache.recent_writes().take(&kv) {
-            Some(old) => old,
-            None => encoded::decode_for_update(&kv.value, kv.mod_revision)?,
-        };
+        let mut old = encoded::decode_for_update(&kv.value, kv.mod_revision)?;
         let outdated = convert::refresh_with_schema(&scope.resource, &mut old) || is_outdated;
         let renamed = match change.mode {
             UpdateMode::Applied => {
@@ -212,7 +209,7 @@ pub(crate) async fn apply(
         let new = next(renamed.as_ref().unwrap_or(&old))?;
         let pinned = check_preconditions(scope, change.mode, &new, &old)? && change.mode.has_client_precondition();
         let (value, quota_lock) = Box::pin(prepare(change, scope, warnings, new, &old)).await?;
-        match write(change, scope, (&kv, outdated), value, &old, quota_lock).await? {
+        match write(change, scope, (&kv, outdated), value, old, quota_lock).await? {
             Some(outcome) => return Ok(outcome),
             None if pinned => return Err(Status::modified(scope.resource.qualified(), scope.name)),
             None => {
@@ -376,7 +373,7 @@ async fn write(
     scope: &RequestScope<'_>,
     (kv, outdated): (&KeyValue, bool),
     value: Value,
-    old: &Value,
+    old: Value,
     quota_lock: Option<QuotaLock>,
 ) -> Result<Option<UpdateOutcome>, Status> {
     let (api, resource) = (change.api, &scope.resource);
@@ -388,28 +385,31 @@ async fn write(
         return Ok(Some(UpdateOutcome::DryRun(value)));
     }
     if finished {
-        let extra = api.allocators.record_changes(resource, None, Some(old))?;
+        let extra = api.allocators.record_changes(resource, None, Some(&old))?;
         return Ok(match store::remove(api, kv.key.clone(), kv.mod_revision, extra).await? {
             WriteOutcome::At(_) => Some(UpdateOutcome::Removed(value)),
             WriteOutcome::Conflict => None,
         });
     }
-    if !outdated && (bytes == kv.value || managed_fields::only_times_differ(&value, old)) {
+    if !outdated && (bytes == kv.value || managed_fields::only_times_differ(&value, &old)) {
         return Ok(Some(UpdateOutcome::Stored(kv.value.clone(), kv.mod_revision)));
     }
     if change.mode != UpdateMode::Direct {
         storage_quota::check(api, change.user, scope, Some(&kv.value), &bytes)?;
     }
-    let mut extra = api.allocators.record_changes(resource, Some(&value), Some(old))?;
+    let mut extra = api.allocators.record_changes(resource, Some(&value), Some(&old))?;
     quota_lock.iter().for_each(|quota_lock| quota_lock.guard(&mut extra));
-    let durability = if is_heartbeat(resource, &value, old) { Durability::Coalesced } else { Durability::Synced };
+    let durability = if is_heartbeat(resource, &value, &old) { Durability::Coalesced } else { Durability::Synced };
     let write = ConditionalWrite { key: kv.key.clone(), value: bytes.clone(), expected: kv.mod_revision, durability };
+
+    // Many requests can wait for the store at once. Memory that is freed now is reused while it is in the CPU cache.
+    drop(old);
+    drop(value);
     Ok(match store::write(api, resource, write, extra).await? {
         WriteOutcome::At(revision) => {
             if quota_lock.is_some() {
                 api.watch_cache.wait_for(revision).await?;
             }
-            api.watch_cache.recent_writes().insert(kv.key.clone(), bytes.clone(), value, (api_version, kind));
             Some(UpdateOutcome::Stored(bytes, revision))
         }
         WriteOutcome::Conflict => None,
