@@ -2,7 +2,8 @@
 //!
 //! Most blocks are small, and mimalloc serves them without a lock. But mimalloc has separate pages for each thread and size
 //! class, and one live block keeps a whole page resident. glibc merges free blocks and shares them between threads and
-//! sizes. The design page `builds-and-compatibility.md` has the measurements.
+//! sizes. In a large heap, those pages matter less than glibc's locks, so mimalloc then also serves medium blocks, such as
+//! the nodes of JSON trees. The design page `builds-and-compatibility.md` has the measurements.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::num::NonZero;
@@ -10,10 +11,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mimalloc::MiMalloc;
 
-/// The size of the largest block that mimalloc serves.
+/// The size of the largest block that mimalloc serves in a small heap.
 const SMALL_BYTES: usize = 128;
+/// The size of the largest block that mimalloc serves in a large heap.
+const MEDIUM_BYTES: usize = 1 << 10;
+/// The upper bound of the size class that holds most API objects.
+const OBJECT_BYTES: usize = 8 << 10;
+/// A heap is large while that size class holds more than this, as it does with a few thousand pods.
+const LARGE_HEAP_OBJECT_BYTES: usize = 16 << 20;
 /// The inclusive upper bounds of the size classes whose bytes are counted.
-pub(crate) const SIZE_CLASSES: [usize; 5] = [SMALL_BYTES, 1 << 10, 8 << 10, 64 << 10, usize::MAX];
+pub(crate) const SIZE_CLASSES: [usize; 4] = [MEDIUM_BYTES, OBJECT_BYTES, 64 << 10, usize::MAX];
 
 /// Zero until [`use_mimalloc`]. So a shim, which allocates little, has none of mimalloc's pages.
 static MIMALLOC_LIMIT: AtomicUsize = AtomicUsize::new(0);
@@ -24,22 +31,31 @@ static GLIBC_BYTES: [AtomicUsize; SIZE_CLASSES.len()] = [const { AtomicUsize::ne
 #[derive(Clone, Copy, Debug)]
 pub struct Allocator;
 
+#[inline]
 fn is_for_mimalloc(size: usize) -> bool {
-    size <= MIMALLOC_LIMIT.load(Ordering::Relaxed)
+    size <= MIMALLOC_LIMIT.load(Ordering::Relaxed) || (size <= MEDIUM_BYTES && is_heap_large())
 }
 
-/// The size alone does not decide, because a small block may be older than [`use_mimalloc`].
+#[inline]
+fn is_heap_large() -> bool {
+    glibc_bytes(OBJECT_BYTES).load(Ordering::Relaxed) > LARGE_HEAP_OBJECT_BYTES
+}
+
+/// The size alone does not decide, because the result of [`is_for_mimalloc`] changes over time.
+#[inline]
 fn is_from_mimalloc(block: *mut u8, size: usize) -> bool {
     // SAFETY: the function accepts any address, and does not read the block.
-    size <= SMALL_BYTES && unsafe { mimalloc::sys::mi_any_heap_contains(block.cast()) }
+    size <= MEDIUM_BYTES && unsafe { mimalloc::sys::mi_any_heap_contains(block.cast()) }
 }
 
+#[inline]
 fn glibc_bytes(size: usize) -> &'static AtomicUsize {
     let class = SIZE_CLASSES.iter().filter(|bound| size > **bound).count();
     &GLIBC_BYTES[class]
 }
 
 /// Counts a new block from glibc, unless the allocation failed.
+#[inline]
 fn counted(block: *mut u8, size: usize) -> *mut u8 {
     if !block.is_null() {
         glibc_bytes(size).fetch_add(size, Ordering::Relaxed);
@@ -49,7 +65,7 @@ fn counted(block: *mut u8, size: usize) -> *mut u8 {
 }
 
 // SAFETY: each block is resized and freed by the allocator that it came from, with the layout that the caller guarantees.
-// A block from mimalloc never grows beyond `SMALL_BYTES`, so `is_from_mimalloc` recognizes all of them.
+// A block from mimalloc never grows beyond `MEDIUM_BYTES`, so `is_from_mimalloc` recognizes all of them.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -220,6 +236,31 @@ mod tests {
             unsafe { Allocator.dealloc(block, layout) };
             assert_eq!(glibc_total(), 0);
         }
+
+        check_medium_blocks_while_the_heap_grows_and_shrinks();
+        assert_eq!(glibc_total(), 0);
+    }
+
+    fn check_medium_blocks_while_the_heap_grows_and_shrinks() {
+        let medium = Layout::new::<[u8; MEDIUM_BYTES]>();
+        let object = Layout::new::<[u8; OBJECT_BYTES]>();
+        // SAFETY: the size is not zero.
+        let allocate = |layout| unsafe { Allocator.alloc(layout) };
+        // SAFETY: each block is freed once, with its layout.
+        let free = |block, layout| unsafe { Allocator.dealloc(block, layout) };
+
+        let before = allocate(medium);
+        let objects: Vec<_> = (0..=LARGE_HEAP_OBJECT_BYTES / OBJECT_BYTES).map(|_| allocate(object)).collect();
+        let during = allocate(medium);
+        assert!(!is_from_mimalloc(before, MEDIUM_BYTES));
+        free(before, medium);
+
+        objects.into_iter().for_each(|block| free(block, object));
+        let after = allocate(medium);
+        assert!(is_from_mimalloc(during, MEDIUM_BYTES));
+        assert!(!is_from_mimalloc(after, MEDIUM_BYTES));
+        free(during, medium);
+        free(after, medium);
     }
 
     #[test]

@@ -132,7 +132,7 @@ fn assert_reports_memory(metrics: &str) {
     let size_classes = values("rk_heap_allocated_bytes{");
     let anonymous = values(r#"rk_resident_memory_bytes{type="anonymous"}"#);
 
-    assert_eq!(size_classes.len(), 5, "{metrics}");
+    assert_eq!(size_classes.len(), 4, "{metrics}");
     assert!(size_classes.iter().all(|bytes| *bytes > 10_000.0), "{size_classes:?}");
     assert!(size_classes.iter().sum::<f64>() < anonymous[0], "{size_classes:?}, {anonymous:?}");
 }
