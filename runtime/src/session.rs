@@ -12,7 +12,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 /// The buffer size per stream.
-const WINDOW: usize = 64 << 10;
+const WINDOW: usize = relay::PAYLOAD_BYTES;
 /// How long an abandoned session stays open for its killed process. A process in uninterruptible sleep may never exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 

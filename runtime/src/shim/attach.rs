@@ -120,7 +120,7 @@ impl Server {
     }
 
     pub(super) fn copy_exec_output(&mut self, id: u64, stream: Stream, buffer: &mut [u8]) {
-        self.copy_exec_output_once(id, stream, buffer);
+        self.copy_exec_output_once(id, stream, &mut buffer[..egress::relay::PAYLOAD_BYTES]);
     }
 
     pub(super) fn copy_exec_output_once(&mut self, id: u64, stream: Stream, buffer: &mut [u8]) -> bool {

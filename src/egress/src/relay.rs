@@ -10,13 +10,21 @@ use std::task::{Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The size of a Linux pipe, and of the send buffer of rustls.
-pub const CHUNK_BYTES: usize = 64 << 10;
+/// The size of the send buffer of rustls. One byte more costs a second system call, packet and wake-up.
+pub const WRITE_BYTES: usize = 64 << 10;
+/// A chunk fits one write with the headers of a tunnel.
+pub const CHUNK_BYTES: usize = 63 << 10;
+/// This much of a pod's output fits one chunk with the headers of WebSocket and SPDY.
+pub const PAYLOAD_BYTES: usize = 60 << 10;
 
 /// Returns the data of one read, which is empty at EOF. It never waits for a chunk to fill, and is cancel safe.
 pub async fn read_chunk(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    read_up_to(from, CHUNK_BYTES).await
+}
+
+async fn read_up_to(from: &mut (impl AsyncRead + Unpin), bytes: usize) -> io::Result<Vec<u8>> {
     poll_fn(|context| {
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let mut chunk = Vec::with_capacity(bytes);
         ready!(pin!(from.read_buf(&mut chunk)).poll(context))?;
         Poll::Ready(Ok(chunk))
     })
@@ -28,8 +36,21 @@ pub async fn read_chunk(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u
 /// Each chunk is delivered before the next read. `tokio::io::copy` reads ahead and loses its buffer if that read fails,
 /// as it does when a client resets its stream or closes TLS without `close_notify`.
 pub async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    copy_in_chunks(from, to, CHUNK_BYTES).await
+}
+
+/// Like [`copy`], for a writer that adds frame headers.
+pub async fn copy_payload(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    copy_in_chunks(from, to, PAYLOAD_BYTES).await
+}
+
+async fn copy_in_chunks(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+    bytes: usize,
+) -> io::Result<()> {
     loop {
-        let chunk = read_chunk(from).await?;
+        let chunk = read_up_to(from, bytes).await?;
         if chunk.is_empty() {
             break;
         }

@@ -24,7 +24,7 @@ pub use tungstenite::protocol::Role;
 /// How many messages may wait for a slow peer before senders block.
 const QUEUE_LENGTH: usize = 4;
 /// Queued messages are combined into writes of about this many bytes.
-const BATCH_SIZE: usize = 64 << 10;
+const BATCH_SIZE: usize = crate::relay::PAYLOAD_BYTES;
 /// The capacity of a full batch, which exceeds [`BATCH_SIZE`] by its frame headers.
 const BATCH_CAPACITY: usize = BATCH_SIZE + (1 << 10);
 const READ_BUFFER_SIZE: usize = 16 << 10;

@@ -24,7 +24,7 @@ const MAX_STREAMS: usize = 1024;
 /// release streams at different times.
 const YAMUX_STREAMS: usize = 2 * MAX_STREAMS;
 /// The largest frame body. With its header, it fills one TLS write.
-const MAX_BODY_BYTES: usize = egress::relay::CHUNK_BYTES - frame_writer::HEADER_BYTES;
+const MAX_BODY_BYTES: usize = egress::relay::WRITE_BYTES - frame_writer::HEADER_BYTES;
 
 fn yamux_config() -> yamux::Config {
     let mut config = yamux::Config::default();

@@ -201,7 +201,7 @@ async fn forward(destination: Arc<ForwardTarget>, pair: StreamPair) {
 async fn copy(stream: TcpStream, mut reader: StreamReader, mut writer: StreamWriter) {
     let (mut from_pod, mut to_pod) = stream.into_split();
     let outward = relay::copy(&mut reader, &mut to_pod);
-    let inward = relay::copy(&mut from_pod, &mut writer);
+    let inward = relay::copy_payload(&mut from_pod, &mut writer);
     tokio::pin!(outward, inward);
     let copied = tokio::select! {
         result = &mut inward => result,

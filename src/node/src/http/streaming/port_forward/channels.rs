@@ -59,7 +59,7 @@ async fn connection(
         Ok(stream) => {
             let (mut from_pod, mut to_pod) = stream.into_split();
             let outward = relay::copy(&mut from_client, &mut to_pod);
-            let inward = relay::copy(&mut from_pod, &mut to_client);
+            let inward = relay::copy_payload(&mut from_pod, &mut to_client);
             tokio::try_join!(outward, inward).err().map(|e| e.to_string())
         }
         Err(text) => Some(text),

@@ -32,7 +32,7 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// The buffer for frame headers and small frames. Larger payloads bypass it.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 const MAX_STREAMS: usize = 2_048;
-const WRITE_BATCH_BYTES: usize = 64 << 10;
+const WRITE_BATCH_BYTES: usize = egress::relay::PAYLOAD_BYTES;
 /// The capacity of a full batch, which exceeds [`WRITE_BATCH_BYTES`] by its frame headers.
 const WRITE_BATCH_CAPACITY: usize = WRITE_BATCH_BYTES + (1 << 10);
 /// How long the client may take to close after the last frame.
