@@ -142,7 +142,7 @@ impl Guest {
             "-rtc",
             "base=1970-01-01",
             "-append",
-            &format!("console=ttyS0 quiet panic=-1 apparmor=1 security=apparmor now={now}"),
+            &format!("console=ttyS0 quiet panic=-1 no_timer_check apparmor=1 security=apparmor now={now}"),
         ]);
         command.args(["-netdev", &format!("user,id=net,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:6443")]);
         command.args(["-device", "virtio-net-pci,netdev=net", "-serial", "stdio"]);

@@ -50,7 +50,7 @@ pub fn run_script(rk: &Path, memory_mib: u16, script: &str, timeout: Duration) -
     let disk = create_disk(directory.path(), rk, script)?;
 
     let mut command = qemu(&kernel, &initramfs, memory_mib);
-    command.args(["-append", "console=ttyS0 quiet panic=-1"]);
+    command.args(["-append", "console=ttyS0 quiet panic=-1 no_timer_check"]);
     command.args(["-netdev", "user,id=net,restrict=on", "-device", "virtio-net-pci,netdev=net"]);
     command.args(["-serial", "stdio", "-serial"]).arg(format!("file:{}", output_path.display()));
     command.arg("-drive").arg(format!("file={},format=raw,if=virtio", disk.display()));

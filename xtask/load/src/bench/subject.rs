@@ -101,6 +101,8 @@ impl Installation {
         command.arg("--log-dir").arg(self.folder.join("log"));
         // Older versions have no flag for this, and ignore the variable.
         command.env("RK_KUBELET_DIR", self.folder.join("kubelet"));
+        // A service does not have these variables. With them, the first error reads and sorts all unwind tables.
+        command.env_remove("RUST_BACKTRACE").env_remove("RUST_LIB_BACKTRACE");
         Background::start(command, &self.folder.join("rk.log"))
     }
 
