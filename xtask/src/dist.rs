@@ -153,6 +153,14 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Compiles the executable of a release without packaging it, and returns its path.
+pub(crate) fn build_for_host() -> anyhow::Result<PathBuf> {
+    let arch = Arch::ALL.into_iter().find(|arch| arch.is_native()).context("rk does not support this architecture")?;
+    let commit = Commit::read(cargo::workspace())?;
+
+    compile::run(cargo::workspace(), &build_directory()?, arch, &Toolchain::find(arch)?, &commit)
+}
+
 fn build_directory() -> anyhow::Result<PathBuf> {
     let directory = cargo::target_directory().join("dist-build");
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;

@@ -7,6 +7,7 @@ mod check_release;
 mod dist;
 mod fuzz;
 mod gen_tables;
+mod hot_code;
 mod long_form;
 mod vm;
 
@@ -25,6 +26,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
+    /// Build the executable of a release for this machine, and print its path.
+    Build,
     /// Build the files of a release.
     Dist(dist::Args),
     /// Sign an existing release with another key, without running any of its files.
@@ -43,6 +46,12 @@ enum Task {
     Fuzz(fuzz::Args),
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
+    /// Update the list of the functions that a release keeps next to each other. Requires root.
+    #[cfg(target_arch = "x86_64")]
+    RecordHotCode,
+    /// The linker of a release.
+    #[command(hide = true)]
+    Link(hot_code::link::Args),
     /// Measure the release executable for docs/reference/benchmarks.md.
     Bench(Forwarded),
     /// Run thousands of power failure or cluster simulations of the store, or timed tests with real processes.
@@ -69,6 +78,7 @@ impl Forwarded {
 
 fn main() -> anyhow::Result<()> {
     match Cli::parse().task {
+        Task::Build => dist::build_for_host().map(|path| println!("{}", path.display())),
         Task::Dist(args) => dist::run(&args),
         Task::Sign(args) => dist::sign::run(&args),
         Task::Vm(args) => vm::run(&args),
@@ -78,6 +88,9 @@ fn main() -> anyhow::Result<()> {
         Task::Effects => long_form::run(long_form::EFFECTS),
         Task::Fuzz(args) => fuzz::run(&args),
         Task::GenTables(args) => gen_tables::run(&args),
+        #[cfg(target_arch = "x86_64")]
+        Task::RecordHotCode => hot_code::record::run(),
+        Task::Link(args) => hot_code::link::run(&args),
         Task::Bench(args) => args.run("bench"),
         Task::Chaos(args) => args.run("chaos"),
     }

@@ -2,7 +2,7 @@
 //! See docs/internals/release-tests.md.
 
 mod apt;
-mod busybox_image;
+pub(crate) mod busybox_image;
 mod channel;
 mod debugger;
 mod faults;

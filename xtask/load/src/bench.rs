@@ -112,7 +112,7 @@ enum Step {
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The executable to measure [default: built with `cargo build --release -p rk`]
+    /// The executable to measure [default: built with `cargo xtask build`]
     #[arg(long)]
     rk: Option<PathBuf>,
     /// Also write the results as JSON to this file

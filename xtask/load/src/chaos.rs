@@ -45,7 +45,7 @@ pub(crate) struct Args {
     /// With `--model claims` or `backup`: the number of times that rk is killed [default: 200 and 12].
     #[arg(long)]
     kills: Option<u64>,
-    /// For the models that run rk: the executable [default: built with `cargo build --release -p rk`].
+    /// For the models that run rk: the executable [default: built with `cargo xtask build`].
     #[arg(long)]
     rk: Option<PathBuf>,
     /// With claims: the parent of the server's directory, which is kept on failure.

@@ -10,6 +10,7 @@ use super::toolchain::Toolchain;
 use super::{elf, programs};
 use crate::arch::Arch;
 use crate::cargo;
+use crate::hot_code::link;
 
 /// Returns the path of the executable.
 pub(super) fn run(
@@ -34,6 +35,8 @@ pub(super) fn run(
     ]);
     let mut rustflags: Vec<_> = prefixes.iter().map(|prefix| format!("--remap-path-prefix={prefix}")).collect();
     rustflags.push(format!("-Clink-arg=-Wl,-z,max-page-size={}", elf::largest_page_size(arch)));
+    // These symbols include type arguments, so the list of hot code can name one instance of a generic function.
+    rustflags.push("-Csymbol-mangling-version=v0".to_owned());
     let cflags: Vec<_> =
         prefixes.iter().map(|prefix| format!("'-ffile-prefix-map={}'", prefix.replace('\'', r"'\''"))).collect();
 
@@ -44,7 +47,7 @@ pub(super) fn run(
     }
     command
         .current_dir(workspace)
-        .args(["build", "--locked", "--release", "--package", "rk", "--target", triple, "--target-dir"])
+        .args(["rustc", "--locked", "--release", "--package", "rk", "--bin", "rk", "--target", triple, "--target-dir"])
         .arg(&target_directory)
         // Cargo adds these flags to those in .cargo/config.toml. RUSTFLAGS would replace them.
         .args(["--config", &format!("target.{triple}.rustflags={}", serde_json::to_string(&rustflags)?)])
@@ -56,12 +59,18 @@ pub(super) fn run(
         .env("SOURCE_DATE_EPOCH", commit.time.to_string())
         .env("RK_COMMIT", &commit.id)
         .env_remove("RK_RELEASE_KEY");
-    // Naming a linker would turn off rustc's own choice for the host, which is LLD on x86-64.
     if !arch.is_native() {
         command.args(["--config", &format!("target.{triple}.linker=\"{}\"", programs::c_compiler(arch))]);
     }
+
+    let output_directory = target_directory.join(triple).join("release");
+    let linker = link::write_wrapper(&output_directory, &programs::c_compiler(arch))?;
+    command.args(["--", &format!("-Clinker={}", linker.display())]);
+
     programs::run(&mut command).with_context(|| format!("cannot compile rk for {arch}"))?;
-    Ok(target_directory.join(triple).join("release/rk"))
+    link::report_coverage(&output_directory)?;
+
+    Ok(output_directory.join("rk"))
 }
 
 /// Returns `FROM=TO` pairs. A directory follows its parents, because rustc and GCC use the last match.

@@ -24,7 +24,7 @@ pub(super) fn executable(arch: Arch) -> anyhow::Result<Vec<u8>> {
 }
 
 /// The image `name`. Its file /image-name contains the name, so two images share no layer.
-pub(super) fn archive(name: &str, executables: &[(Arch, Vec<u8>)]) -> io::Result<Vec<u8>> {
+pub(crate) fn archive(name: &str, executables: &[(Arch, Vec<u8>)]) -> io::Result<Vec<u8>> {
     let mut blobs = Blobs::default();
     let mut manifests = Vec::new();
     for (arch, executable) in executables {

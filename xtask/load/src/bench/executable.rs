@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, bail, ensure};
-use serde::{Deserialize, Serialize};
+use anyhow::{Context as _, ensure};
+use serde::Serialize;
 
 /// Program header type PT_INTERP (elf(5)): the file names a dynamic linker.
 const PT_INTERP: u32 = 3;
@@ -19,18 +19,6 @@ pub(super) struct Executable {
     pub(super) is_static: bool,
 }
 
-/// A line of cargo's JSON output. Only executable artifacts have these fields.
-#[derive(Deserialize)]
-struct Message {
-    executable: Option<PathBuf>,
-    target: Option<Target>,
-}
-
-#[derive(Deserialize)]
-struct Target {
-    name: String,
-}
-
 pub(crate) fn find(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     let path = match given {
         Some(path) => path.to_owned(),
@@ -40,20 +28,15 @@ pub(crate) fn find(given: Option<&Path>) -> anyhow::Result<PathBuf> {
 }
 
 fn build() -> anyhow::Result<PathBuf> {
-    super::progress("cargo build --release -p rk");
+    super::progress("cargo xtask build");
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(["build", "--release", "-p", "rk", "--message-format=json-render-diagnostics"]);
+    command.args(["xtask", "build"]);
     // This variable is from xtask's own build, and would cause half of the crates to be rebuilt.
     command.env_remove("CARGO_MANIFEST_DIR");
     let output = command.stderr(Stdio::inherit()).output().context("cannot run cargo")?;
-    ensure!(output.status.success(), "cargo build: {}", output.status);
-    let lines = String::from_utf8(output.stdout).context("cannot read cargo's messages")?;
-    let messages = lines.lines().filter_map(|line| serde_json::from_str::<Message>(line).ok());
-    let mut built = messages.filter(|message| message.target.as_ref().is_some_and(|target| target.name == "rk"));
-    match built.find_map(|message| message.executable) {
-        Some(path) => Ok(path),
-        None => bail!("cargo build made no executable rk"),
-    }
+    ensure!(output.status.success(), "cargo xtask build: {}", output.status);
+
+    Ok(String::from_utf8(output.stdout).context("the path of the executable is not UTF-8")?.trim_end().into())
 }
 
 pub(super) fn describe(path: &Path) -> anyhow::Result<Executable> {
