@@ -178,7 +178,7 @@ impl Archiver {
 }
 
 fn check_blobs(index: &Arc<Indexed>, snapshot: &SnapshotFile) -> anyhow::Result<()> {
-    for entry in read::walk(index.clone(), read::root(snapshot.tree)) {
+    for entry in read::walk_snapshot(index.clone(), snapshot.tree) {
         for id in entry?.1.content.iter().flatten() {
             index.get_index_entry(id).map_err(from_rustic)?;
         }

@@ -64,7 +64,7 @@ impl Repository {
     ) -> anyhow::Result<impl Iterator<Item = anyhow::Result<(PathBuf, Node)>> + use<>> {
         let node = self.node(snapshot, path)?.filter(Node::is_dir);
         let node = node.with_context(|| format!("the snapshot has no directory {}", path.display()))?;
-        Ok(walk(self.indexed.clone(), node))
+        Ok(walk(self.indexed.clone(), node, MAX_PATH_BYTES))
     }
 
     /// Streams the content of a file.
@@ -79,7 +79,19 @@ pub(super) fn root(tree: TreeId) -> Node {
     Node { subtree: Some(tree), ..Node::new_node(OsStr::new(""), NodeType::Dir, Metadata::default()) }
 }
 
-pub(super) fn walk(indexed: Arc<Indexed>, top: Node) -> impl Iterator<Item = anyhow::Result<(PathBuf, Node)>> {
+/// All nodes of a snapshot, starting with its [`root`]. A file's path includes that of its volume, so it can be longer.
+pub(super) fn walk_snapshot(
+    indexed: Arc<Indexed>,
+    tree: TreeId,
+) -> impl Iterator<Item = anyhow::Result<(PathBuf, Node)>> {
+    walk(indexed, root(tree), 2 * MAX_PATH_BYTES)
+}
+
+fn walk(
+    indexed: Arc<Indexed>,
+    top: Node,
+    max_path_bytes: usize,
+) -> impl Iterator<Item = anyhow::Result<(PathBuf, Node)>> {
     let mut top = Some(top);
     let mut open: Vec<(PathBuf, std::vec::IntoIter<Node>)> = Vec::new();
     std::iter::from_fn(move || {
@@ -94,7 +106,7 @@ pub(super) fn walk(indexed: Arc<Indexed>, top: Node) -> impl Iterator<Item = any
             },
         };
         let mut enter = || {
-            ensure!(path.as_os_str().len() <= MAX_PATH_BYTES, "the path is too long");
+            ensure!(path.as_os_str().len() <= max_path_bytes, "the path is too long");
             if node.is_dir() {
                 open.push((path.clone(), children(&indexed, &node)?.into_iter()));
             }

@@ -102,7 +102,7 @@ fn estimated_bytes(entry: &SourceEntry) -> u64 {
 
 /// The entries of the first step. They have no readers, because they match the parent.
 fn saved_entries(index: Arc<Indexed>, tree: TreeId, progress: Arc<Progress>) -> impl Iterator<Item = SourceEntry> {
-    let nodes = read::walk(index, read::root(tree));
+    let nodes = read::walk_snapshot(index, tree);
     let nodes = nodes.map_while(move |node| progress.record_error(node).filter(|_| !progress.has_failed())).fuse();
 
     // The first node stands for the snapshot itself.
@@ -205,6 +205,16 @@ mod tests {
             file(b"d/c", 2),
             file(b"e", MINIMUM_CHUNK),
         ]);
+    }
+
+    #[test]
+    fn saves_the_longest_path_of_a_volume() {
+        let path = |depth| vec!["d".repeat(255); depth].join("/");
+        assert_eq!(path(16).len(), read::MAX_PATH_BYTES);
+
+        let mut entries: Vec<_> = (1..16).map(|depth| directory(path(depth))).collect();
+        entries.extend([file(path(16).as_bytes(), 1), file(b"large", MINIMUM_CHUNK)]);
+        assert_same_tree_as_a_single_step(&entries);
     }
 
     #[test]
