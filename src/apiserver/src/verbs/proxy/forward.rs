@@ -36,8 +36,8 @@ const HOP_BY_HOP_HEADERS: [&str; 7] =
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// The memory of an unread stream: this buffer plus the tunnel's window of 256 KiB.
 const STREAM_MEMORY_BYTES: usize = READ_BUFFER_BYTES + (256 << 10);
-/// An upgraded connection also holds a chunk for each direction.
-const UPGRADE_MEMORY_BYTES: usize = 2 * relay::CHUNK_BYTES;
+/// An upgraded connection also holds up to one write for each direction.
+const UPGRADE_MEMORY_BYTES: usize = 2 * relay::WRITE_BYTES;
 /// How long the backend may take to read the remaining input after a write to the client has failed.
 const INPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
