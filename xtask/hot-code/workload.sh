@@ -68,7 +68,7 @@ remove() { # HOST...
 }
 
 clean_up() {
-    [ $? = 0 ] || tail -n 20 "$DIRECTORY"/*.log
+    [ $? = 0 ] || tail -n 20 "$DIRECTORY"/*.log >&2
     remove "${!processes[@]}"
 }
 
@@ -98,14 +98,16 @@ roll_out() {
 inspect() {
     kubectl get all,events,nodes,pvc,ingress --all-namespaces
     kubectl describe pods
-    kubectl logs --selector app=collector
-    kubectl exec database-0 -- cat /etc/hosts
+    retry kubectl logs --selector app=collector
+    retry kubectl exec database-0 -- cat /etc/hosts
     kubectl get --raw /metrics
     kubectl get --raw "/api/v1/nodes/host$current/proxy/metrics/cadvisor"
     retry kubectl top pods
 } >/dev/null
 
 trap clean_up EXIT
+# The tracer takes this signal.
+trap : USR2
 mount -t tmpfs tmpfs /run
 echo '{}' >"$DIRECTORY/empty.yaml"
 ip link add switch up type bridge

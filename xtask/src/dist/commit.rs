@@ -19,7 +19,7 @@ impl Commit {
     pub(crate) fn read(workspace: &Path) -> anyhow::Result<Self> {
         let git = |arguments: &[&str]| {
             programs::text(Command::new("git").current_dir(workspace).env("TZ", "UTC").args(arguments))
-                .context("cannot read the commit; a release must be built from a Git checkout")
+                .context("cannot read the commit; outside a Git checkout, use `cargo build --release`")
         };
         let date = "--date=format-local:%Y-%m-%dT%H:%M:%SZ";
         let line = git(&["log", "-1", "--no-show-signature", "--format=%H %ct %cd", date])?;

@@ -2,15 +2,19 @@
 
 use std::env;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Context as _;
 
 use super::commit::Commit;
-use super::toolchain::Toolchain;
+use super::toolchain::{Toolchain, at_least};
 use super::{elf, programs};
 use crate::arch::Arch;
 use crate::cargo;
 use crate::hot_code::link;
+
+/// Older versions of GNU ld need many minutes for a linker script with one rule for each function.
+const OLDEST_LD: &str = "2.40";
 
 /// Returns the path of the executable.
 pub(super) fn run(
@@ -64,13 +68,29 @@ pub(super) fn run(
     }
 
     let output_directory = target_directory.join(triple).join("release");
-    let linker = link::write_wrapper(&output_directory, &programs::c_compiler(arch))?;
-    command.args(["--", &format!("-Clinker={}", linker.display())]);
+    let is_ordered = can_order_functions(arch)?;
+    if is_ordered {
+        let linker = link::write_wrapper(&output_directory, &programs::c_compiler(arch))?;
+        command.args(["--", &format!("-Clinker={}", linker.display())]);
+    }
 
     programs::run(&mut command).with_context(|| format!("cannot compile rk for {arch}"))?;
-    link::report_coverage(&output_directory)?;
+    if is_ordered {
+        link::report_coverage(&output_directory)?;
+    } else {
+        eprintln!(
+            "warning: rk will need more memory, because ordering its functions needs GNU ld {OLDEST_LD} or later"
+        );
+    }
 
     Ok(output_directory.join("rk"))
+}
+
+fn can_order_functions(arch: Arch) -> anyhow::Result<bool> {
+    let banner = programs::text(Command::new(programs::c_compiler(arch)).args(["-fuse-ld=bfd", "-Wl,--version"]))?;
+    let version = banner.lines().next().and_then(|line| line.rsplit(' ').next());
+
+    Ok(version.is_some_and(|version| at_least(version, OLDEST_LD)))
 }
 
 /// Returns `FROM=TO` pairs. A directory follows its parents, because rustc and GCC use the last match.

@@ -78,7 +78,7 @@ fn add_with_rustup(arch: Arch) -> bool {
     result.inspect_err(|error| eprintln!("warning: {error}")).is_ok()
 }
 
-fn at_least(version: &str, minimum: &str) -> bool {
+pub(super) fn at_least(version: &str, minimum: &str) -> bool {
     let numbers = |text: &str| text.split(['.', '-']).map_while(|part| part.parse().ok()).collect::<Vec<u32>>();
     numbers(version) >= numbers(minimum)
 }

@@ -30,7 +30,8 @@ pub(crate) struct Args {
     arguments: Vec<OsString>,
 }
 
-/// Writes the program that rustc runs. Its name depends on the list, so that cargo links again when the list changes.
+/// Writes the program that rustc runs. Its name depends on the list and on this code, so that cargo links again after a
+/// change.
 pub(crate) fn write_wrapper(directory: &Path, compiler: &str) -> anyhow::Result<PathBuf> {
     let list = read_list()?;
     parse_list(&list)?;
@@ -39,8 +40,9 @@ pub(crate) fn write_wrapper(directory: &Path, compiler: &str) -> anyhow::Result<
     let xtask = quote(&env::current_exe()?);
     let script = format!("#!/bin/sh\nexec {xtask} link {} {compiler} -- \"$@\"\n", quote(directory));
 
+    let inputs = [&list, include_str!("link.rs"), include_str!("../hot_code.rs")].concat();
     // rustc concludes from the end of the name that the program takes GCC's arguments.
-    let wrapper = directory.join(format!("hot-code-{:08x}-gcc", short_hash(&list)));
+    let wrapper = directory.join(format!("hot-code-{:08x}-gcc", short_hash(&inputs)));
     fs::create_dir_all(directory)?;
     fs::write(&wrapper, script).with_context(|| format!("cannot write {}", wrapper.display()))?;
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
@@ -106,7 +108,6 @@ fn listed_symbols<'file>(functions: &Functions<'file>, groups: &Groups) -> (Vec<
     (listed.into_iter().map(|(_, symbol)| symbol).collect(), found.len())
 }
 
-/// Each rule has a single name and no wildcard in it, so that the linker does not compare it with every section.
 fn linker_script(symbols: &[&str]) -> String {
     let rules = symbols.iter().map(|symbol| format!("*(\".text.{symbol}\") *(\".text.unlikely.{symbol}\")\n"));
 

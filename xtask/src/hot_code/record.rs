@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
@@ -21,10 +22,13 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let busybox = fs::read("/bin/busybox").context("cannot read /bin/busybox; install busybox-static")?;
 
     let rk = dist::build_for_host()?;
-    let bytes = fs::read(rk.with_file_name(link::UNSTRIPPED))?;
+    let bytes = fs::read(rk.with_file_name(link::UNSTRIPPED)).context("the build left no executable with symbols")?;
     let functions = rust_functions(&object::File::parse(&*bytes)?);
 
-    let directory = tempfile::Builder::new().prefix("rkhot").tempdir_in("/var/tmp")?;
+    let directory = tempfile::Builder::new()
+        .prefix("rkhot")
+        .permissions(fs::Permissions::from_mode(0o700))
+        .tempdir_in("/var/tmp")?;
     fs::write(directory.path().join("image.tar"), busybox_image::archive(IMAGE, &[(Arch::Amd64, busybox)])?)?;
     let tracer = Tracer::new(&bytes, functions.keys().copied(), &directory.path().join("rk"))?;
 
