@@ -3,7 +3,7 @@
 import { place, query, send, session } from './api.mjs';
 import { action, h } from './dom.mjs';
 import { discover, ofManifest, showPage } from './kinds.mjs';
-import { documents } from './text.mjs';
+import { documents } from './manifest.mjs';
 
 const MANAGER = 'dashboard';
 const PAGE = '#/create';
@@ -41,7 +41,7 @@ export function creation(namespace) {
     try {
       found = documents(value);
     } catch (error) {
-      return results.append(h('li', { class: 'bad' }, `Invalid JSON: ${error.message}`));
+      return results.append(h('li', { class: 'bad' }, `Invalid manifest: ${error.message}`));
     }
     if (!found.length) results.append(h('li', { class: 'bad' }, 'There is nothing to create: paste a manifest.'));
     let isDone = !dryRun;

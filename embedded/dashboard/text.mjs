@@ -1,4 +1,4 @@
-// Formats and parses table cells and manifests: ages, quantities, sorting, status colours and document headers. No I/O.
+// Formats and parses table cells and manifests: ages, quantities, sorting and status colours. No I/O.
 
 const UNITS = { s: 1, m: 60, h: 3600, d: 86_400, y: 31_536_000 };
 
@@ -95,55 +95,6 @@ export function arrange(rows, columns, { filter = '', by = -1, down = false, nam
   const order = ([a], [b]) => (typeof a === 'number' && typeof b === 'number' ? a - b : collator.compare(a, b));
   keyed.sort((a, b) => (down ? order(b, a) : order(a, b)));
   return keyed.map(([, row]) => row);
-}
-
-const unquoted = (text) => text.replace(/\s+#.*$/, '').trim().replace(/^(["'])(.*)\1$/, '$2');
-
-/** The documents of a manifest with what is needed to send each: kind, version, name and namespace. */
-export function documents(manifest) {
-  const found = [];
-  for (const part of manifest.replace(/^\uFEFF/, '').replaceAll('\r\n', '\n').split(/^---(?=\s|$).*$/m)) {
-    const body = part.replace(/^\.\.\.\s*$/m, '');
-    if (!body.replace(/^\s*(#.*|%.*)?$/gm, '').trim()) continue;
-    if (/^\s*\{/.test(body)) {
-      const object = JSON.parse(body);
-      const items = /List$/.test(object.kind) && Array.isArray(object.items) ? object.items : [object];
-      found.push(...items.map((item) => head(JSON.stringify(item), item.apiVersion, item.kind, item.metadata ?? {})));
-      continue;
-    }
-    const top = (key) => unquoted(body.match(new RegExp(`^["']?${key}["']?:[ \\t]*(.*)$`, 'm'))?.[1] ?? '');
-    found.push(head(body, top('apiVersion'), top('kind'), metadata(body)));
-  }
-  return found;
-}
-
-function head(body, apiVersion = '', kind = '', { name = '', namespace = '', generateName = '' }) {
-  const slash = apiVersion.indexOf('/');
-  return { body, apiVersion, kind, name, namespace, generateName, group: apiVersion.slice(0, Math.max(0, slash)), version: apiVersion.slice(slash + 1) };
-}
-
-/** Names in `metadata`, written as a block or in braces. */
-function metadata(body) {
-  const lines = body.split('\n');
-  const start = lines.findIndex((line) => /^["']?metadata["']?:/.test(line));
-  if (start < 0) return {};
-  const found = {};
-  const take = (key, value) => { if (['name', 'namespace', 'generateName'].includes(key)) found[key] ??= unquoted(value); };
-  const braces = lines[start].match(/\{(.*)\}/);
-  if (braces) {
-    for (const [, key, value] of braces[1].matchAll(/(\w+)["']?\s*:\s*([^,{}]+)/g)) take(key, value);
-    return found;
-  }
-  let indent = 0;
-  for (const line of lines.slice(start + 1)) {
-    if (/^\s*(#.*)?$/.test(line)) continue;
-    const depth = line.search(/\S/);
-    if (depth === 0) break;
-    indent ||= depth;
-    const field = depth === indent && line.match(/^\s*["']?(\w+)["']?:\s*(.*)$/);
-    if (field) take(field[1], field[2]);
-  }
-  return found;
 }
 
 /** Removes `managedFields` from a manifest. */

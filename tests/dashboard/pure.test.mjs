@@ -12,9 +12,10 @@ import { amount, busiest, merged, times, top } from '../../embedded/dashboard/hi
 import { parts, showPage } from '../../embedded/dashboard/kinds.mjs';
 import { concerns, mentions } from '../../embedded/dashboard/links.mjs';
 import { merge, split } from '../../embedded/dashboard/logs.mjs';
+import { documents } from '../../embedded/dashboard/manifest.mjs';
 import { Screen, styled, typed } from '../../embedded/dashboard/screen.mjs';
 import { ending } from '../../embedded/dashboard/shell.mjs';
-import { age, arrange, cellText, documents, essence, seconds, size, template, tone, withoutManagedFields } from '../../embedded/dashboard/text.mjs';
+import { age, arrange, cellText, essence, seconds, size, template, tone, withoutManagedFields } from '../../embedded/dashboard/text.mjs';
 import { figures } from '../../embedded/dashboard/usage.mjs';
 import { Lines, pause, Rows } from '../../embedded/dashboard/watch.mjs';
 import { unscheduled, why } from '../../embedded/dashboard/why.mjs';
