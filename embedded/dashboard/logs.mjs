@@ -4,29 +4,17 @@
 import { place, query, send } from './api.mjs';
 import { h, toast } from './dom.mjs';
 import { find } from './kinds.mjs';
-import { Lines, pause, rest, Watch } from './watch.mjs';
+import { LogDecoder } from './log-decoder.mjs';
+import { LogView } from './log-view.mjs';
+import { pause, rest, Watch } from './watch.mjs';
 
 /** Number of initial lines, for all containers together. */
 const FIRST = 1000;
-const MOST = 10_000;
 /** Maximum number of containers that are followed at once. */
 const STREAMS = 30;
 /** For this many milliseconds, the initial lines of several containers are sorted by time. Later lines are appended. */
 const SETTLING = 5000;
 export const ALL = '*';
-
-/** A line's time and text. */
-export function split(line) {
-  const blank = line.indexOf(' ');
-  return /^\d{4}-\d\d-\d\dT/.test(line) ? { time: line.slice(0, blank), text: line.slice(blank + 1) } : { time: '', text: line };
-}
-
-/** Merges lines by timestamp. A line without one stays after its predecessor. */
-export function merge(lines) {
-  let time = '';
-  const dated = lines.map((line) => [time = line.time || time, line]);
-  return dated.sort(([a], [b]) => (a < b ? -1 : a > b ? 1 : 0)).map(([, line]) => line);
-}
 
 export const containersOf = ({ spec }) => [...spec.containers, ...(spec.initContainers ?? []), ...(spec.ephemeralContainers ?? [])].map(({ name }) => name);
 
@@ -42,13 +30,14 @@ const short = (name) => /-([a-z0-9]{5,})$/.exec(name)?.[1] ?? name;
 /** Follows one container's log across lost connections and container restarts. */
 class Stream {
   #abort = new AbortController();
-  #last = '';
+  #decoder;
   #id = '';
   ended = false;
   says = '';
 
-  /** `add(lines)` receives new lines. `tell()` is called when `says` or `ended` changes. */
-  constructor(pod, container, { previous, first, add, tell }) {
+  /** `add(lines)` receives new and changed lines. `tell()` is called when `says` or `ended` changes. */
+  constructor(pod, container, { previous, first, source, add, tell }) {
+    this.#decoder = new LogDecoder(source);
     Object.assign(this, { pod, container, previous, first, add, tell });
     this.path = place(find('', 'pods'), pod.metadata.namespace, pod.metadata.name, 'log');
     this.#run();
@@ -101,20 +90,19 @@ class Stream {
   }
 
   async #follow(signal) {
-    const since = this.#last;
+    const since = this.#decoder.lastTime;
     const asked = query({
       container: this.container, follow: !this.previous, previous: this.previous, timestamps: true,
       ...(since ? { sinceTime: since.replace(/\.\d+/, '') } : { tailLines: this.first }),
     });
     const response = await send(this.path + asked, { signal, accept: '*/*' });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    const lines = new Lines();
+
+    this.#decoder.reconnect();
     for (;;) {
       const { done, value } = await reader.read();
-      const found = (done ? [lines.end()].filter(Boolean) : lines.push(value)).map(split).filter(({ time }) => !since || !time || time > since);
-      this.#last = found.at(-1)?.time || this.#last;
-      if (found.length) this.add(found);
-      if (done) return;
+      if (done || signal.aborted) return;
+      this.add(this.#decoder.push(value));
     }
   }
 
@@ -126,9 +114,7 @@ class Stream {
 }
 
 export class Logs {
-  #lines = [];
-  #fresh = [];
-  #frame = 0;
+  #view = new LogView();
   #pods = [];
   #streams = new Map();
 
@@ -139,13 +125,13 @@ export class Logs {
       return [input, h('label', {}, input, label)];
     };
     const [previous, previousLabel] = box('Previous', () => this.#anew(), asked.has('previous'));
-    const [times, timesLabel] = box('Timestamps', () => this.#all());
+    const [times, timesLabel] = box('Timestamps', () => this.#configureView());
     const [, wrapLabel] = box('Wrap', (event) => this.text.classList.toggle('wrap', event.target.checked), true);
     Object.assign(this, { metadata, parameters, previous, times, wanted: asked.get('container') });
     this.container = h('select', { 'aria-label': 'Container', onchange: () => this.#anew() });
-    this.filter = h('input', { type: 'search', placeholder: 'Filter lines', 'aria-label': 'Filter lines', oninput: () => this.#all() });
+    this.filter = h('input', { type: 'search', placeholder: 'Filter lines', 'aria-label': 'Filter lines', oninput: () => this.#configureView() });
     this.says = h('span', { class: 'says', role: 'status' });
-    this.text = h('pre', { class: 'log wrap', tabindex: 0, 'aria-label': 'Log' });
+    this.text = this.#view.element;
     this.element = h('div', { class: 'logs' },
       h('div', { class: 'bar' }, this.container, this.filter, previousLabel, timesLabel, wrapLabel,
         h('button', { title: 'Download the complete log from the node', onclick: () => this.#save().catch((error) => toast(error.message, true)) }, 'Download'), this.says), this.text);
@@ -162,7 +148,7 @@ export class Logs {
   stop() {
     this.watch?.stop();
     for (const stream of this.#streams.values()) stream.stop();
-    cancelAnimationFrame(this.#frame);
+    this.#view.stop();
   }
 
   update(object) {
@@ -173,8 +159,7 @@ export class Logs {
   #anew() {
     for (const stream of this.#streams.values()) stream.stop();
     this.#streams.clear();
-    this.#lines = [];
-    this.#all();
+    this.#view.clear();
     this.#follow(this.#pods);
   }
 
@@ -210,7 +195,8 @@ export class Logs {
     const settled = Date.now() + SETTLING;
     const stream = new Stream(pod, container, {
       previous: this.previous.checked, first, tell: () => this.#tell(),
-      add: (lines) => this.#add(from ? lines.map((line) => ({ ...line, from })) : lines, from && Date.now() < settled),
+      source: from,
+      add: (lines) => this.#view.add(lines, Boolean(from) && Date.now() < settled),
     });
     this.#streams.set(key, stream);
   }
@@ -218,60 +204,13 @@ export class Logs {
   #tell() {
     const streams = [...this.#streams.values()];
     const troubles = [...new Set(streams.map(({ says }) => says).filter(Boolean))];
-    const end = streams.length && streams.every(({ ended }) => ended) && (this.#lines.length ? 'The log has ended.' : 'The log is empty.');
+    const end = streams.length && streams.every(({ ended }) => ended) && (this.#view.isEmpty ? 'The log is empty.' : 'The log has ended.');
     const left = this.left ? `${this.left} more containers are not shown.` : '';
     this.says.textContent = [troubles.slice(0, 2).join(' ') || end || (streams.length ? '' : 'There are no pods.'), left].filter(Boolean).join(' ');
   }
 
-  #add(lines, isPast) {
-    const isMixed = isPast && lines[0].time < (this.#lines.at(-1)?.time ?? '');
-    this.#lines.push(...lines);
-    this.#fresh.push(...lines);
-    if (isMixed) {
-      this.#lines = merge(this.#lines);
-      this.isMixed = true;
-    }
-    if (this.#lines.length > MOST * 1.2) this.#lines.splice(0, this.#lines.length - MOST);
-    this.#frame ||= requestAnimationFrame(() => (this.isMixed ? this.#all() : this.#draw()));
-  }
-
-  #shown = (lines) => {
-    const wanted = this.filter.value.toLowerCase();
-    return lines.filter(({ text, from = '' }) => text.toLowerCase().includes(wanted) || from.includes(wanted));
-  };
-
-  #written = ({ time, text }) => `${this.times.checked && time ? `${time.slice(0, 23).replace('T', ' ')}  ` : ''}${text}\n`;
-
-  /** Each container's name has a colour of its own. */
-  #name(from) {
-    this.colours ??= new Map();
-    if (!this.colours.has(from)) this.colours.set(from, this.colours.size % 6);
-    return h('b', { class: `from c${this.colours.get(from)}` }, `${from} `);
-  }
-
-  /** Appends one element per chunk and drops the oldest chunks. */
-  #draw() {
-    this.#frame = 0;
-    const atEnd = this.text.scrollTop + this.text.clientHeight > this.text.scrollHeight - 40;
-    const fresh = this.#shown(this.#fresh.slice(-MOST));
-    this.#fresh = [];
-    if (fresh.length) {
-      const isMany = fresh.some(({ from }) => from);
-      this.text.append(h('span', {}, isMany ? fresh.map((line) => [line.from && this.#name(line.from), this.#written(line)]) : fresh.map(this.#written).join('')));
-    }
-    if (this.text.childNodes.length > 400) return this.#all();
-    if (atEnd) this.text.scrollTop = this.text.scrollHeight;
-    return undefined;
-  }
-
-  #all() {
-    this.isMixed = false;
-    const { scrollTop } = this.text;
-    const atEnd = scrollTop + this.text.clientHeight > this.text.scrollHeight - 40;
-    this.text.replaceChildren();
-    this.#fresh = [...this.#lines];
-    this.#draw();
-    this.text.scrollTop = atEnd ? this.text.scrollHeight : scrollTop;
+  #configureView() {
+    this.#view.configure({ filter: this.filter.value, timestamps: this.times.checked });
   }
 
   async #save() {

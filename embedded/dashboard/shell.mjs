@@ -141,15 +141,23 @@ function drawn(line, cursor) {
   let run = null;
   line.forEach(({ text, style }, x) => {
     if (!run || run.style !== style || x === cursor || x === cursor + 1) {
-      run = { style, span: h('span', { class: Object.keys(style).filter((flag) => style[flag] === true).join(' ') || null }) };
+      run = { style, span: styledSpan(style) };
       if (x === cursor) run.span.classList.add('cursor');
-      colour(run.span, style);
       element.append(run.span);
     }
     run.span.append(text);
   });
   element.normalize();
   return element;
+}
+
+/** An element with a terminal style. */
+export function styledSpan(style, ...text) {
+  const flags = Object.keys(style).filter((flag) => style[flag] === true);
+  const span = h('span', { class: flags.join(' ') || null }, text);
+
+  colour(span, style);
+  return span;
 }
 
 function colour(span, { colour: front, background, inverse }) {
