@@ -4,14 +4,16 @@ import { certificate } from './certificate.mjs';
 import { clock, place } from './api.mjs';
 import { attention } from './attention.mjs';
 import { copied, h } from './dom.mjs';
+import { eventTime } from './events.mjs';
 import { used } from './history.mjs';
 import { find, listPage, MENU, reference, showPage } from './kinds.mjs';
 import { mentions, users } from './links.mjs';
 import { table } from './list.mjs';
+import { diagnosisBanner } from './pod-diagnosis.mjs';
 import { conditionsOf, isCustom, MAX_CONDITIONS, MAX_FIELDS, statusFields, summary } from './status.mjs';
 import { age, size, tone } from './text.mjs';
 import { Watch } from './watch.mjs';
-import { ending, why } from './why.mjs';
+import { ending } from './why.mjs';
 
 /** List parameters that select an object's pods; null for kinds without pods. */
 export function podsOf(kind, { metadata, spec = {} }) {
@@ -28,12 +30,11 @@ export function podsOf(kind, { metadata, spec = {} }) {
 
 export function about(kind, object) {
   const facts = h('div', { class: 'facts' });
-  const trouble = h('div', { hidden: true });
+  const banner = !kind.group && kind.kind === 'Pod' ? diagnosisBanner() : null;
   // Referring objects are queried once; everything else updates with the object.
   let references = null;
   const draw = (now) => {
-    trouble.replaceChildren(...[kind.kind === 'Pod' && obstacle(kind, now)].filter(Boolean));
-    trouble.hidden = !trouble.childNodes.length;
+    banner?.update(now);
     facts.replaceChildren(...sections(kind, now), ...[references].filter(Boolean));
   };
   draw(object);
@@ -45,14 +46,13 @@ export function about(kind, object) {
   const parameters = podsOf(kind, object);
   const needs = parameters && attention();
   const pods = parameters && table(find('', 'pods'), object.metadata.namespace ?? '', { parameters, heard: needs.show });
-  const element = h('div', { class: 'about' }, trouble, needs?.element, news.element, facts, used(kind, object), pods && [h('h2', {}, 'Pods'), pods.element]);
-  return { element, update: draw, stop: () => { news.stop(); pods?.stop(); } };
-}
+  const element = h('div', { class: 'about' }, banner?.element, needs?.element, news.element, facts, used(kind, object), pods && [h('h2', {}, 'Pods'), pods.element]);
 
-/** Why a pod is not running, with a link to the next step. */
-function obstacle(kind, pod) {
-  const found = why(pod);
-  return found && h('p', { class: 'trouble', role: 'status' }, found.text, ' ', h('a', { href: `${showPage(kind, pod.metadata)}/${found.tab}` }, found.next));
+  const stop = () => {
+    for (const part of [banner, needs, news, pods]) part?.stop();
+  };
+
+  return { element, update: draw, stop };
 }
 
 const FEW = 5;
@@ -70,11 +70,10 @@ function happened(kind, { metadata }) {
       lines.replaceChildren(h('li', {}, 'You do not have permission to list events.'));
       return;
     }
-    const when = (event) => Date.parse(event.series?.lastObservedTime ?? event.lastTimestamp ?? event.eventTime ?? event.metadata.creationTimestamp);
-    const all = [...rows.values()].map(({ object }) => object).sort((a, b) => when(b) - when(a));
+    const all = [...rows.values()].map(({ object }) => object).sort((a, b) => eventTime(b) - eventTime(a));
     element.hidden = !all.length;
     lines.replaceChildren(...all.slice(0, FEW).map((event) => h('li', {}, h('span', { class: 'state bad' }, event.reason), ' ', event.message, ' ',
-      h('small', {}, `${new Date(when(event)).toLocaleString()}${event.count > 1 ? `, ${event.count} times` : ''}`))));
+      h('small', {}, `${new Date(eventTime(event)).toLocaleString()}${event.count > 1 ? `, ${event.count} times` : ''}`))));
   }, { table: false, parameters: { fieldSelector: `${about},type=Warning` } });
   return { element, stop: () => watch?.stop() };
 }

@@ -8,6 +8,7 @@ import { backupCard, replicationCard, upgradeCard } from './maintenance.mjs';
 import { place, json } from './api.mjs';
 import { tone } from './text.mjs';
 import { totals } from './totals.mjs';
+import { unboundPvcCard } from './unbound-pvcs.mjs';
 import { Watch } from './watch.mjs';
 
 /** Counts healthy, pending and failing rows by their status column. */
@@ -62,6 +63,9 @@ export function overview(namespace) {
     return h('a', { class: 'tile', href: listPage(kind) }, h('span', {}, title), number, detail, bar);
   };
   const needs = attention();
+  const unboundPvcs = unboundPvcCard(namespace);
+  stops.push(needs.stop, unboundPvcs.stop);
+
   const version = h('span', { class: 'count' });
   json('/version').then(({ gitVersion }) => { version.textContent = gitVersion; }, () => {});
   const kind = find('', 'events');
@@ -76,6 +80,6 @@ export function overview(namespace) {
     h('div', { class: 'tiles' }, tile(find('', 'nodes'), 'Nodes', census), tile(find('', 'pods'), 'Pods', census, needs.show),
       tile(find('apps', 'deployments'), 'Deployments', readiness), tile(find('apps', 'statefulsets'), 'StatefulSets', readiness)),
     h('div', { class: 'summaries' }, resources.elements, cards.map((card) => card.element)),
-    needs.element, h('h2', {}, 'Warnings'), trouble, events?.element);
+    needs.element, unboundPvcs.element, h('h2', {}, 'Warnings'), trouble, events?.element);
   return { element, stop: () => stops.forEach((stop) => stop()) };
 }

@@ -46,10 +46,28 @@ function stuck({ name, image, restartCount, lastState, state }) {
   return null;
 }
 
+/** Explains a failed container. An OOM kill comes first, because it often makes other containers fail. */
+function failedContainer(statuses) {
+  const failed = statuses.find(({ state }) => state?.terminated?.reason === 'OOMKilled')
+    ?? statuses.find(({ state }) => state?.terminated?.exitCode);
+  if (!failed) return null;
+
+  return {
+    text: `Container ${failed.name} failed: ${ending(failed.state.terminated)}.`,
+    next: 'View logs',
+    tab: `logs?container=${encodeURIComponent(failed.name)}`,
+  };
+}
+
 /** `{ text, next, tab }` for a pod that cannot run; null if it is healthy or still starting. */
 export function why({ metadata, status = {} }) {
   const { phase, conditions = [], containerStatuses = [], initContainerStatuses = [] } = status;
   if (metadata.deletionTimestamp || phase === 'Succeeded') return null;
+
+  const failure = failedContainer([...containerStatuses, ...initContainerStatuses]);
+  // An eviction or a deadline is the cause of its containers' exit codes.
+  if (failure && !status.reason && !status.message) return failure;
+
   if (phase === 'Failed') return { text: `The pod failed: ${status.message ?? status.reason ?? 'a container exited with an error'}`, next: 'View logs', tab: 'logs' };
   const found = [...initContainerStatuses, ...containerStatuses].map(stuck).find(Boolean);
   if (found) return found;
