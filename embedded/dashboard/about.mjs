@@ -1,8 +1,10 @@
 // The overview tab of an object: why it is not running, its details, containers, references and pods.
 
+import { limitRangeCard, nodeAllocationCard, quotaCard } from './allocation.mjs';
 import { certificate } from './certificate.mjs';
 import { clock, place } from './api.mjs';
 import { attention } from './attention.mjs';
+import { containerDetails } from './container-details.mjs';
 import { copied, h } from './dom.mjs';
 import { eventTime } from './events.mjs';
 import { used } from './history.mjs';
@@ -28,13 +30,21 @@ export function podsOf(kind, { metadata, spec = {} }) {
   return { labelSelector: [...equal, ...further].join() };
 }
 
+/** The card with the resource totals of an object; null for kinds without one. */
+function resourceCard(kind, object) {
+  if (kind.group) return null;
+  return kind.kind === 'Node' ? nodeAllocationCard(object) : null;
+}
+
 export function about(kind, object) {
   const facts = h('div', { class: 'facts' });
   const banner = !kind.group && kind.kind === 'Pod' ? diagnosisBanner() : null;
+  const resources = resourceCard(kind, object);
   // Referring objects are queried once; everything else updates with the object.
   let references = null;
   const draw = (now) => {
     banner?.update(now);
+    resources?.update?.(now);
     facts.replaceChildren(...sections(kind, now), ...[references].filter(Boolean));
   };
   draw(object);
@@ -46,10 +56,10 @@ export function about(kind, object) {
   const parameters = podsOf(kind, object);
   const needs = parameters && attention();
   const pods = parameters && table(find('', 'pods'), object.metadata.namespace ?? '', { parameters, heard: needs.show });
-  const element = h('div', { class: 'about' }, banner?.element, needs?.element, news.element, facts, used(kind, object), pods && [h('h2', {}, 'Pods'), pods.element]);
+  const element = h('div', { class: 'about' }, banner?.element, needs?.element, news.element, facts, resources?.element, used(kind, object), pods && [h('h2', {}, 'Pods'), pods.element]);
 
   const stop = () => {
-    for (const part of [banner, needs, news, pods]) part?.stop();
+    for (const part of [banner, resources, needs, news, pods]) part?.stop();
   };
 
   return { element, update: draw, stop };
@@ -120,7 +130,8 @@ function sections(kind, object) {
     ['Replicas', !custom && spec.replicas !== undefined && `${status.readyReplicas ?? 0} of ${spec.replicas} ready`],
     ['Node', spec.nodeName && nodes && link(showPage(nodes, { name: spec.nodeName }), spec.nodeName)],
     ['Address', status.podIP ?? spec.clusterIP],
-    ['External address', [...new Set(ways)].join(', ')],
+    ...(kind.kind === 'Node' && !custom ? nodeAddresses(status) : [['External address', [...new Set(ways)].join(', ')]]),
+    ['Subjects', kind.group === 'rbac.authorization.k8s.io' && object.subjects?.map(describeSubject).join(', ')],
     ['URLs', kind.kind === 'Ingress' && h('span', { class: 'links' }, addresses(object).map(outside))],
     ['Ports', kind.kind === 'Service' && (spec.ports ?? []).map(({ port, nodePort, protocol }) => `${port}${nodePort ? ` (node port ${nodePort})` : ''}/${protocol}`).join(', ')],
     ['PersistentVolumeClaim', spec.claimRef && link(reference({ kind: 'PersistentVolumeClaim', ...spec.claimRef }), `${spec.claimRef.namespace}/${spec.claimRef.name}`)],
@@ -131,8 +142,17 @@ function sections(kind, object) {
     ['Resources', kind.kind === 'Namespace' && inside(metadata.name)],
     ['Labels', metadata.labels && chips(metadata.labels)],
   ].filter(([, value]) => value !== false && value !== 0 && value?.length !== 0)));
-  return [first, conditions(kind, object), custom && customStatus(object), pieces(kind, { metadata, spec, status }), capacity(kind, status), data(kind, object)].filter(Boolean);
+
+  const quota = !custom && kind.kind === 'ResourceQuota' && quotaCard(object);
+  const limits = !custom && kind.kind === 'LimitRange' && limitRangeCard(object);
+
+  return [first, quota, limits, conditions(kind, object), custom && customStatus(object), pieces(kind, { metadata, spec, status }), capacity(kind, status), data(kind, object)].filter(Boolean);
 }
+
+/** A node's addresses, labelled by type, such as "Internal IP". */
+const nodeAddresses = (status) => listed(status.addresses).map(({ type, address }) => [type.replace(/(IP|DNS)$/, ' $1'), address]);
+
+const describeSubject = ({ kind, namespace, name }) => `${kind} ${namespace ? `${namespace}/` : ''}${name}`;
 
 /** Links to the resources in a namespace. */
 const inside = (namespace) => h('span', { class: 'links' }, MENU.flatMap(([, entries]) => entries).map(([group, plural, text]) => [find(group, plural), text])
@@ -191,7 +211,8 @@ function pieces(kind, { metadata, spec = {}, status = {} }) {
   if (!Array.isArray(inside?.containers)) return null;
   const told = [...(status.containerStatuses ?? []), ...(status.initContainerStatuses ?? [])];
   const all = [...inside.containers, ...listed(inside.initContainers)];
-  return card('Containers', all.map(({ name, image, resources = {} }) => {
+  return card('Containers', all.map((container) => {
+    const { name, image, resources = {} } = container;
     const { state: now = {}, lastState, restartCount } = told.find((one) => one.name === name) ?? {};
     const [[word, { reason, message, exitCode } = {}] = []] = Object.entries(now);
     const text = reason ?? (word && word[0].toUpperCase() + word.slice(1));
@@ -199,6 +220,8 @@ function pieces(kind, { metadata, spec = {}, status = {} }) {
     return [h('h3', {}, name, ' ', text && state(text)), list([
       ['Image', image], ['Reason', message ?? (exitCode ? `exit code ${exitCode}` : '')], ['Restarts', restartCount || ''], ['Last termination', lastState?.terminated && ended(kind, metadata, name, lastState.terminated)],
       ['Requests', amounts(resources.requests)], ['Limits', amounts(resources.limits)],
+      // In a custom resource, these fields can have any type.
+      ...(isCustom(kind) ? [] : containerDetails(container, inside.volumes)),
     ])];
   }));
 }

@@ -1,6 +1,7 @@
 // Actions on an object other than editing, each implemented as in kubectl. A button that RBAC forbids shows the reason.
 
 import { json, place, query, refusal, send } from './api.mjs';
+import { dataLossWarning } from './data-loss.mjs';
 import { action, ask, forbid, h, toast } from './dom.mjs';
 import { drain } from './drain.mjs';
 import { edited } from './edit.mjs';
@@ -32,17 +33,17 @@ export function together(kind, namespace, chosen, done) {
       send(place(kind, metadata.namespace, metadata.name) + query({ fieldManager: 'dashboard' }), { method: 'PATCH', type: STRATEGIC, body: restarted() })));
   }
   if (kind.verbs.includes('delete')) {
-    add('delete', 'Delete', async (all) => await agreed(all, 'Delete', 'Their dependent objects are deleted too.', true)
+    add('delete', 'Delete', async (all) => await agreed(all, 'Delete', 'Their dependent objects are deleted too.', true, dataLossWarning(kind))
       && each(all, 'Deleting', ({ metadata }) => remove(kind, metadata)), 'danger');
   }
   return found;
 }
 
 /** Lists the selected objects and asks for confirmation. */
-function agreed(all, verb, effect, danger = false) {
+function agreed(all, verb, effect, danger = false, warning = null) {
   const names = all.map(({ metadata }) => [metadata.namespace, metadata.name].filter(Boolean).join('/'));
   const fields = h('ul', { class: 'results many' }, names.map((name) => h('li', {}, name)));
-  return ask(`${verb} ${all.length === 1 ? names[0] : `${all.length} objects`}?`, effect, verb, { danger, fields });
+  return ask(`${verb} ${all.length === 1 ? names[0] : `${all.length} objects`}?`, effect, verb, { danger, fields: [fields, warning] });
 }
 
 /** Sends a few requests at a time, and reports each distinct error once. */
@@ -104,7 +105,7 @@ export function actions(kind, current) {
   if (kind.verbs.includes('delete')) {
     add('delete', 'Delete', async () => {
       const what = `${kind.kind} ${name}${namespace ? ` in ${namespace}` : ''} and its dependent objects will be deleted.`;
-      if (!await ask(`Delete ${name}?`, what, 'Delete', { danger: true })) return;
+      if (!await ask(`Delete ${name}?`, what, 'Delete', { danger: true, fields: [dataLossWarning(kind)] })) return;
       await remove(kind, current().metadata);
       toast(`${name} is being deleted`);
       location.hash = listPage(kind);

@@ -79,6 +79,9 @@ export function query(parameters) {
   return wanted.length ? `?${new URLSearchParams(wanted)}` : '';
 }
 
+/** Escapes a value for a field selector. The names of RBAC objects can contain the selector's operators. */
+export const escapeFieldValue = (value) => value.replace(/[\\,=]/g, '\\$&');
+
 /** A browser cannot put headers on a WebSocket: the token travels as a subprotocol, in base64url without padding. */
 export function bearerProtocol(token) {
   const bytes = new TextEncoder().encode(token);

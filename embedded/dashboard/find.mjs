@@ -18,7 +18,7 @@ export function finding(namespace, word) {
   const kinds = MENU.flatMap(([, entries]) => entries).map((entry) => find(...entry)).filter((kind) => kind && kind.plural !== 'events');
   const look = async (kind) => {
     const { items } = await json(place(kind, namespace) + query({ resourceVersion: 0 }), { accept: HEADS, signal: abort.signal });
-    found.push(...items.filter(({ metadata }) => metadata.name.includes(wanted))
+    found.push(...items.filter(({ metadata }) => metadata.name.toLowerCase().includes(wanted))
       .map(({ metadata }) => ({ cells: [metadata.name, kind.kind], object: { metadata }, at: 0, page: showPage(kind, metadata) })));
     if (!abort.signal.aborted) grid.show(COLUMNS, found);
   };

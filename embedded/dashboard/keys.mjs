@@ -6,7 +6,7 @@ import { kinds, listPage } from './kinds.mjs';
 const KEYS = [
   ['/', 'Filter the table by words, or by labels such as app=web'], ['n', 'Select the namespace'], [':', 'Go to a kind by its name or short name, or search for objects by name: ', 'deploy web'],
   ['↑ ↓  k j', 'Move between rows'], ['Enter', 'Open the row'], ['l  s  y  e', 'Open the logs, shell, YAML or events'], ['Space', 'Select the row for a bulk action'],
-  ['Esc', 'Leave the field, or go back to the list'], ['c', 'creates'], ['?', 'Show this help'],
+  ['Esc', 'Leave the field, or go back to the list'], ['c', 'Open the Create page'], ['?', 'Show this help'],
 ];
 
 export const help = () => show('Keyboard shortcuts', h('dl', { class: 'keys' }, KEYS.map(([key, text, example]) => [h('dt', {}, h('kbd', {}, key)), h('dd', {}, text, example && h('code', {}, example))])));

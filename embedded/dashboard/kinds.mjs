@@ -16,8 +16,18 @@ export const MENU = [
     ['gateway.networking.k8s.io', 'backendtlspolicies', 'BackendTLSPolicies'],
     ['networking.k8s.io', 'networkpolicies', 'NetworkPolicies'],
     ['policy.networking.k8s.io', 'clusternetworkpolicies', 'ClusterNetworkPolicies']]],
-  ['Storage', [['', 'persistentvolumeclaims', 'PersistentVolumeClaims'], ['', 'persistentvolumes', 'PersistentVolumes'], ['storage.k8s.io', 'storageclasses', 'StorageClasses']]],
+  ['Storage', [['', 'persistentvolumeclaims', 'PersistentVolumeClaims'], ['', 'persistentvolumes', 'PersistentVolumes'], ['storage.k8s.io', 'storageclasses', 'StorageClasses'],
+    ['snapshot.storage.k8s.io', 'volumesnapshots', 'VolumeSnapshots']]],
   ['Configuration', [['', 'configmaps', 'ConfigMaps'], ['', 'secrets', 'Secrets'], ['cert-manager.io', 'certificates', 'Certificates']]],
+  ['Access and quotas', [
+    ['', 'resourcequotas', 'ResourceQuotas'],
+    ['', 'limitranges', 'LimitRanges'],
+    ['', 'serviceaccounts', 'ServiceAccounts'],
+    ['rbac.authorization.k8s.io', 'roles', 'Roles'],
+    ['rbac.authorization.k8s.io', 'rolebindings', 'RoleBindings'],
+    ['rbac.authorization.k8s.io', 'clusterroles', 'ClusterRoles'],
+    ['rbac.authorization.k8s.io', 'clusterrolebindings', 'ClusterRoleBindings'],
+  ]],
 ];
 
 let known = [];

@@ -1,7 +1,7 @@
 // The page of one object, with tabs for overview, logs, shell, YAML and events.
 
 import { about, podsOf } from './about.mjs';
-import { json, place, refusal } from './api.mjs';
+import { escapeFieldValue, json, place, refusal } from './api.mjs';
 import { actions } from './actions.mjs';
 import { barred, forbid, h } from './dom.mjs';
 import { Editor } from './editor.mjs';
@@ -66,7 +66,7 @@ export function showing(kind, namespace, name, wanted) {
     const gone = row ? '' : `${kind.kind} ${name} ${state.object ? 'has been deleted' : 'does not exist'}.`;
     says(error?.message ?? gone);
     return row && take(row.object);
-  }, { table: false, parameters: { fieldSelector: `metadata.name=${name}` } });
+  }, { table: false, parameters: { fieldSelector: `metadata.name=${escapeFieldValue(name)}` } });
   return { element, stop: () => { state.isOver = true; watch.stop(); state.pane?.stop(); } };
 }
 

@@ -51,7 +51,7 @@ export function size(quantity) {
   return count ? bytes(count * 1024 ** (' KMGT'.indexOf(unit ?? ' '))) : quantity;
 }
 
-const SCALES = { n: 1e-9, u: 1e-6, m: 1e-3, '': 1, k: 1e3, M: 1e6, G: 1e9, T: 1e12, Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40 };
+const SCALES = { n: 1e-9, u: 1e-6, m: 1e-3, '': 1, k: 1e3, M: 1e6, G: 1e9, T: 1e12, P: 1e15, E: 1e18, Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40, Pi: 2 ** 50, Ei: 2 ** 60 };
 
 /** Parses a quantity such as `250m`, `3Gi` or `129e6`; 0 if it is invalid. */
 export function quantity(text) {

@@ -3,13 +3,13 @@
 
 import { place } from './api.mjs';
 import { h } from './dom.mjs';
-import { amount } from './history.mjs';
+import { formatResource } from './resources.mjs';
 import { quantity } from './text.mjs';
 import { pollMetrics } from './usage.mjs';
 
 /**
  * @typedef {'cpu' | 'memory'} Resource
- * @typedef {Partial<Record<Resource, string>>} Quantities
+ * @typedef {Record<string, string | undefined>} Quantities
  * @typedef {{ resources?: { requests?: Quantities }, restartPolicy?: string }} Container
  * @typedef {{ containers?: Container[], initContainers?: Container[], overhead?: Quantities, nodeName?: string }} PodSpec
  * @typedef {{ spec?: PodSpec & Container, status?: { phase?: string } }} Pod
@@ -31,9 +31,9 @@ import { pollMetrics } from './usage.mjs';
 const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
 
 /**
- * What the scheduler reserves for a pod, in cores or bytes. This follows `objects::resources::pod_requests`.
+ * What the scheduler reserves for a pod, in cores, bytes or devices. This follows `objects::resources::pod_requests`.
  * @param {Pod} pod
- * @param {Resource} resource
+ * @param {string} resource
  */
 export function podRequest({ spec = {}, status }, resource) {
   if (!spec.nodeName || status?.phase === 'Succeeded' || status?.phase === 'Failed') return 0;
@@ -47,12 +47,6 @@ export function podRequest({ spec = {}, status }, resource) {
   const containers = Math.max(duringInit, sidecars + sum(spec.containers ?? [], request));
   return (spec.resources?.requests?.[resource] ? request(spec) : containers) + quantity(spec.overhead?.[resource]);
 }
-
-/**
- * @param {Resource} resource
- * @param {number} value Cores or bytes.
- */
-const format = (resource, value) => (resource === 'cpu' ? amount('cpuNanoCores', Math.round(value * 1e9)) : amount('memoryBytes', value));
 
 /**
  * @param {Listed<unknown>} listed A list without items.
@@ -74,8 +68,8 @@ export function totalLines(resource, { nodes, pods, metrics }, namespace) {
   const capacity = nodes.items && sum(nodes.items, ({ status }) => quantity(status?.allocatable?.[resource]));
   /** @param {number} value */
   const part = (value) => (capacity
-    ? { text: `${format(resource, value)} (${Math.round((100 * value) / capacity)} %)`, share: value / capacity }
-    : { text: format(resource, value) });
+    ? { text: `${formatResource(resource, value)} (${Math.round((100 * value) / capacity)} %)`, share: value / capacity }
+    : { text: formatResource(resource, value) });
   const usage = () => {
     if (!metrics.items) return { text: missing(metrics, 'metrics') };
     const expected = namespace ? pods.items?.filter(({ status }) => status?.phase === 'Running').length : nodes.items?.length;
@@ -88,12 +82,12 @@ export function totalLines(resource, { nodes, pods, metrics }, namespace) {
   return [
     { name: 'Usage', ...usage() },
     { name: 'Requests', ...(pods.items ? part(sum(pods.items, (pod) => podRequest(pod, resource))) : { text: missing(pods, 'pods') }) },
-    { name: 'Capacity', text: capacity === undefined ? missing(nodes, 'nodes') : format(resource, capacity) },
+    { name: 'Capacity', text: capacity === undefined ? missing(nodes, 'nodes') : formatResource(resource, capacity) },
   ];
 }
 
 /** @param {number} share */
-function meter(share) {
+export function meter(share) {
   const bar = h('i', { class: share >= 0.9 ? 'wait' : '' });
   bar.style.width = `${Math.min(100, 100 * share)}%`;
   return h('div', { class: 'meter' }, bar);
