@@ -14,6 +14,7 @@ import { table } from './list.mjs';
 import { diagnosisBanner } from './pod-diagnosis.mjs';
 import { conditionsOf, isCustom, MAX_CONDITIONS, MAX_FIELDS, statusFields, summary } from './status.mjs';
 import { age, size, tone } from './text.mjs';
+import { usageReport } from './usage-page.mjs';
 import { Watch } from './watch.mjs';
 import { ending } from './why.mjs';
 
@@ -33,6 +34,7 @@ export function podsOf(kind, { metadata, spec = {} }) {
 /** The card with the resource totals of an object; null for kinds without one. */
 function resourceCard(kind, object) {
   if (kind.group) return null;
+  if (kind.kind === 'Namespace') return usageReport(object.metadata.name);
   return kind.kind === 'Node' ? nodeAllocationCard(object) : null;
 }
 

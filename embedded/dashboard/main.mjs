@@ -11,6 +11,7 @@ import { address, asked, discover, find, keep, kinds, listPage, MENU, parts } fr
 import { listing } from './list.mjs';
 import { overview } from './overview.mjs';
 import { showing } from './show.mjs';
+import { usagePage } from './usage-page.mjs';
 import { pause, rest, Watch } from './watch.mjs';
 
 const root = document.getElementById('root');
@@ -98,7 +99,7 @@ function links() {
   const entry = (href, text) => h('a', { href }, text);
   const groups = MENU.map(([title, entries]) => {
     const served = entries.map(([group, plural, text]) => [find(group, plural), text]).filter(([kind]) => kind);
-    if (title === 'Cluster') return [h('h2', {}, title), entry('#/', 'Overview'), served.map(([kind, text]) => entry(listPage(kind), text)), entry('#/gpus', 'GPUs')];
+    if (title === 'Cluster') return [h('h2', {}, title), entry('#/', 'Overview'), served.map(([kind, text]) => entry(listPage(kind), text)), entry('#/usage', 'Usage'), entry('#/gpus', 'GPUs')];
     const helm = title === 'Workloads' ? [entry('#/helm', 'Helm releases')] : [];
     return served.length ? [h('h2', {}, title), served.map(([kind, text]) => entry(listPage(kind), text)), helm] : [];
   });
@@ -124,6 +125,7 @@ function chips() {
 function pageOf([what, group, plural, namespace, name, tab]) {
   if (!what) return overview(state.namespace);
   if (what === 'find') return finding(state.namespace, group ?? '');
+  if (what === 'usage') return usagePage(state.namespace);
   if (what === 'gpus') return gpus();
   if (what === 'helm') return helmReleases(state.namespace);
   if (what === 'create') return creation(state.namespace);
@@ -149,7 +151,7 @@ function route() {
     state.namespace = wanted.get('namespace');
     state.home.value = state.namespace;
     sessionStorage.setItem('namespace', state.namespace);
-  } else if (!at[0] || ['list', 'helm'].includes(at[0])) keep({ namespace: state.namespace });
+  } else if (!at[0] || ['list', 'helm', 'usage'].includes(at[0])) keep({ namespace: state.namespace });
   state.page = pageOf(at);
   state.main.replaceChildren(state.page.element);
   state.page.ready?.();

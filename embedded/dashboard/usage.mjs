@@ -17,16 +17,19 @@ export function figures(items) {
   }));
 }
 
-/** Calls `changed({ items })` or `changed({ error })` after each request. Returns a function that stops the polling. */
-export function pollMetrics(path, changed) {
+/**
+ * Calls `changed({ items })` or `changed({ error })` after each request. `field` names the response's array.
+ * Returns a function that stops the polling.
+ */
+export function pollMetrics(path, changed, { field = 'items', interval = PERIOD } = {}) {
   let [timer, isOver] = [0, false];
   const poll = async () => {
-    const result = document.hidden ? null : await json(path).then(({ items }) => ({ items: items ?? [] }), (error) => ({ error }));
+    const result = document.hidden ? null : await json(path).then((response) => ({ items: response[field] ?? [] }), (error) => ({ error }));
     if (isOver) return;
     if (result) changed(result);
     // Repeating a refused request does not help.
     const code = result?.error?.code;
-    if (!(code < 500) || code === 429) timer = setTimeout(poll, PERIOD);
+    if (!(code < 500) || code === 429) timer = setTimeout(poll, result?.items ? interval : PERIOD);
   };
   poll();
   return () => {
