@@ -1,5 +1,6 @@
 // The overview tab of an object: why it is not running, its details, containers, references and pods.
 
+import { access, isHidden, offeredKinds } from './access.mjs';
 import { limitRangeCard, nodeAllocationCard, quotaCard } from './allocation.mjs';
 import { certificate } from './certificate.mjs';
 import { clock, place } from './api.mjs';
@@ -8,7 +9,7 @@ import { containerDetails } from './container-details.mjs';
 import { copied, h } from './dom.mjs';
 import { eventTime } from './events.mjs';
 import { used } from './history.mjs';
-import { find, listPage, MENU, reference, showPage } from './kinds.mjs';
+import { find, listPage, MENU, parts, reference, showPage } from './kinds.mjs';
 import { mentions, users } from './links.mjs';
 import { table } from './list.mjs';
 import { diagnosisBanner } from './pod-diagnosis.mjs';
@@ -67,11 +68,14 @@ export function about(kind, object) {
   return { element, update: draw, stop };
 }
 
+/** The Events of a cluster-scoped object are outside the namespaces of a limited user. */
+export const showsEvents = ({ namespace }) => Boolean(namespace) || !access.isLimited;
+
 const FEW = 5;
 
 /** The last warnings about an object; hidden while there are none. */
 function happened(kind, { metadata }) {
-  const events = find('', 'events');
+  const events = showsEvents(metadata) ? find('', 'events') : null;
   const lines = h('ul', { class: 'conditions' });
   const element = h('section', { class: 'card', hidden: true }, h('h2', {}, 'Warnings'), lines);
   // Node events have the node's name in place of its UID.
@@ -100,7 +104,12 @@ async function related(object) {
   return card('References', list([['Uses', uses.length > 0 && entries(uses)], ['Used by', by && (by.found.length ? entries(by.found) : by.isWhole ? 'nothing' : 'nothing that you have permission to list')]].filter(([, value]) => value)));
 }
 
-const link = (target, text) => (target ? h('a', { href: target }, text) : text);
+/** A link to a page, or only its text if the user cannot open the page. */
+function link(target, text) {
+  const [, group, plural] = parts(target ?? '');
+  return target && !isHidden({ group, plural }) ? h('a', { href: target }, text) : h('span', {}, text);
+}
+
 const list = (entries) => h('dl', {}, entries.filter(([, value]) => value !== undefined && value !== null && value !== '')
   .map(([term, value]) => [h('dt', {}, term), h('dd', {}, typeof value === 'object' ? value : String(value))]));
 const card = (title, ...content) => h('section', { class: 'card' }, h('h2', {}, title), content);
@@ -157,8 +166,18 @@ const nodeAddresses = (status) => listed(status.addresses).map(({ type, address 
 const describeSubject = ({ kind, namespace, name }) => `${kind} ${namespace ? `${namespace}/` : ''}${name}`;
 
 /** Links to the resources in a namespace. */
-const inside = (namespace) => h('span', { class: 'links' }, MENU.flatMap(([, entries]) => entries).map(([group, plural, text]) => [find(group, plural), text])
-  .filter(([kind]) => kind?.namespaced).map(([kind, text]) => link(`${listPage(kind)}?${new URLSearchParams({ namespace })}`, text)));
+function inside(namespace) {
+  const element = h('span', { class: 'links' });
+
+  offeredKinds(namespace).then((offered) => {
+    for (const [group, plural, text] of MENU.flatMap(([, entries]) => entries)) {
+      const kind = find(group, plural);
+      if (kind?.namespaced && offered.includes(kind)) element.append(link(`${listPage(kind)}?${new URLSearchParams({ namespace })}`, text));
+    }
+  });
+
+  return element;
+}
 
 const outside = (address) => h('a', { href: address, target: '_blank', rel: 'noopener noreferrer' }, address);
 

@@ -9,7 +9,7 @@ import { Watch } from './watch.mjs';
 /** Pods that currently hold their requested devices. */
 const PLACED = 'spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed';
 
-const isDevice = (name) => name.includes('/') && !name.startsWith('hugepages-') && !name.startsWith('kubernetes.io/');
+export const isDevice = (name) => name.includes('/') && !name.startsWith('hugepages-') && !name.startsWith('kubernetes.io/');
 const amounts = (all = {}) => Object.entries(all).filter(([name]) => isDevice(name)).map(([name, count]) => [name, Number(count)]);
 
 /** One row per node and device resource: the allocatable count, the used count and the pods. */

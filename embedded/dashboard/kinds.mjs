@@ -34,6 +34,7 @@ let known = [];
 
 export const kinds = () => known;
 export const find = (group, plural) => known.find((kind) => kind.group === group && kind.plural === plural);
+export const menuKinds = () => MENU.flatMap(([, entries]) => entries).map((entry) => find(...entry)).filter(Boolean);
 export const ofManifest = ({ group, version, kind }) =>
   known.find((one) => one.group === group && one.kind === kind && one.versions.includes(version));
 

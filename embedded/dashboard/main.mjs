@@ -1,5 +1,6 @@
 // Startup, login, menu and routing. A page is `{ element, stop, ready? }`; only one is active at a time.
 
+import { access, isHidden, loadAccess, namespacePrompt, offeredKinds } from './access.mjs';
 import { json, session } from './api.mjs';
 import { creation } from './create.mjs';
 import { h, toast } from './dom.mjs';
@@ -9,6 +10,7 @@ import { helmReleases } from './helm.mjs';
 import { choose, help, shortcut } from './keys.mjs';
 import { address, asked, discover, find, keep, kinds, listPage, MENU, parts } from './kinds.mjs';
 import { listing } from './list.mjs';
+import { namespaceGpus } from './namespace-gpus.mjs';
 import { overview } from './overview.mjs';
 import { showing } from './show.mjs';
 import { usagePage } from './usage-page.mjs';
@@ -68,8 +70,12 @@ async function enter(name) {
   if (state.who !== name) session.draft = null;
   state.who = name;
   if (!kinds().length) await discover();
+
+  state.namespace = await loadAccess(name, asked().get('namespace') ?? state.namespace);
+  if (access.isLimited) keep({ namespace: state.namespace });
+
   const names = h('datalist', { id: 'namespaces' });
-  const home = h('input', { list: 'namespaces', id: 'namespace', placeholder: 'All namespaces', 'aria-label': 'Namespace', value: state.namespace, autocomplete: 'off', spellcheck: 'false',
+  const home = h('input', { list: 'namespaces', id: 'namespace', placeholder: access.isLimited ? 'Namespace' : 'All namespaces', 'aria-label': 'Namespace', value: state.namespace, autocomplete: 'off', spellcheck: 'false',
     onchange: () => {
       const [what, group, plural] = parts(location.hash);
       const namespace = home.value.trim();
@@ -81,30 +87,44 @@ async function enter(name) {
   state.home = home;
   // A datalist only offers the entries that match the field's value.
   home.addEventListener('focus', () => home.select());
-  const menu = h('nav', { id: 'menu', 'aria-label': 'Kinds', onclick: () => document.body.classList.remove('open') }, links());
+  state.menu = h('nav', { id: 'menu', 'aria-label': 'Kinds', onclick: () => document.body.classList.remove('open') });
+  state.menuNamespace = null;
   state.main = h('main', {});
   root.replaceChildren(
     h('header', { class: 'top' },
       h('button', { class: 'burger', 'aria-label': 'Menu', onclick: () => document.body.classList.toggle('open') }, '☰'),
       h('a', { class: 'brand', href: '#/' }, 'rk'), home, names, h('span', { class: 'who', title: name }, name),
       session.token && h('button', { onclick: signOut }, 'Sign out')),
-    menu, state.main);
-  state.names = new Watch('/api/v1/namespaces', ({ rows }) => {
+    state.menu, state.main);
+  state.names = isHidden({ group: '', plural: 'namespaces' }) ? null : new Watch('/api/v1/namespaces', ({ rows }) => {
     names.replaceChildren(...[...rows.values()].map(({ object }) => h('option', { value: object.metadata.name })));
   });
   route();
 }
 
-function links() {
+/** Rebuilds the menu if the namespace has changed, because permissions differ between namespaces. */
+async function updateMenu() {
+  const { menu, namespace } = state;
+  if (state.menuNamespace === namespace) return;
+  state.menuNamespace = namespace;
+
+  const offered = await offeredKinds(namespace);
+  if (state.menuNamespace !== namespace) return;
+
+  menu.replaceChildren(...links(offered));
+  markCurrentLink();
+}
+
+function links(offered) {
   const entry = (href, text) => h('a', { href }, text);
   const groups = MENU.map(([title, entries]) => {
-    const served = entries.map(([group, plural, text]) => [find(group, plural), text]).filter(([kind]) => kind);
+    const served = entries.map(([group, plural, text]) => [find(group, plural), text]).filter(([kind]) => offered.includes(kind));
     if (title === 'Cluster') return [h('h2', {}, title), entry('#/', 'Overview'), served.map(([kind, text]) => entry(listPage(kind), text)), entry('#/usage', 'Usage'), entry('#/gpus', 'GPUs')];
     const helm = title === 'Workloads' ? [entry('#/helm', 'Helm releases')] : [];
     return served.length ? [h('h2', {}, title), served.map(([kind, text]) => entry(listPage(kind), text)), helm] : [];
   });
   return [...groups, h('h2', {}, 'More'), entry('#/kinds', 'All kinds'), entry('#/create', 'Create'),
-    [['Search', choose], ['Shortcuts', help]].map(([text, run]) => h('a', { href: '#/', onclick: (event) => { event.preventDefault(); run(); } }, text))].flat(3);
+    [['Search', choose], ['Shortcuts', help]].map(([text, run]) => h('a', { href: '#/', role: 'button', onclick: (event) => { event.preventDefault(); run(); } }, text))].flat(3);
 }
 
 /** Every kind that can be listed, custom ones too. */
@@ -123,10 +143,13 @@ function chips() {
 }
 
 function pageOf([what, group, plural, namespace, name, tab]) {
+  const needsNamespace = !what || ['usage', 'gpus', 'helm'].includes(what);
+  if (needsNamespace && access.isLimited && !state.namespace) return namespacePrompt();
+
   if (!what) return overview(state.namespace);
   if (what === 'find') return finding(state.namespace, group ?? '');
   if (what === 'usage') return usagePage(state.namespace);
-  if (what === 'gpus') return gpus();
+  if (what === 'gpus') return access.isLimited ? namespaceGpus(state.namespace) : gpus();
   if (what === 'helm') return helmReleases(state.namespace);
   if (what === 'create') return creation(state.namespace);
   if (what === 'kinds') return allKinds();
@@ -148,19 +171,26 @@ function route() {
   const at = parts(location.hash);
   const wanted = asked();
   if (wanted.has('namespace')) {
-    state.namespace = wanted.get('namespace');
+    state.namespace = wanted.get('namespace') || access.defaultNamespace;
     state.home.value = state.namespace;
     sessionStorage.setItem('namespace', state.namespace);
   } else if (!at[0] || ['list', 'helm', 'usage'].includes(at[0])) keep({ namespace: state.namespace });
   state.page = pageOf(at);
   state.main.replaceChildren(state.page.element);
   state.page.ready?.();
+  document.title = `${at[4] || at[2] || at[0] || 'Overview'} · rk`;
+
+  updateMenu();
+  markCurrentLink();
+}
+
+function markCurrentLink() {
+  const at = parts(location.hash);
   const here = at[0] === 'show' ? listPage({ group: at[1], plural: at[2] }) : `#/${at[0] ? location.hash.replace(/^#\//, '').split('?')[0] : ''}`;
   for (const link of document.querySelectorAll('#menu a')) {
-    if (link.getAttribute('href') === here) link.setAttribute('aria-current', 'page');
+    if (link.getAttribute('href') === here && !link.getAttribute('role')) link.setAttribute('aria-current', 'page');
     else link.removeAttribute('aria-current');
   }
-  document.title = `${at[4] || at[2] || at[0] || 'Overview'} · rk`;
 }
 
 addEventListener('hashchange', route);

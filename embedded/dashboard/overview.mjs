@@ -1,5 +1,6 @@
 // The overview page: the health of nodes and workloads, resource totals, upgrades, backups and recent warnings.
 
+import { access, isHidden } from './access.mjs';
 import { attention } from './attention.mjs';
 import { h } from './dom.mjs';
 import { find, listPage } from './kinds.mjs';
@@ -32,10 +33,14 @@ export function readiness(columns, rows) {
 
 export function overview(namespace) {
   const resources = totals(namespace);
-  const cards = [upgradeCard(), backupCard(), replicationCard()];
+  const cards = [
+    access.showsUpgrades && upgradeCard(),
+    access.showsBackups && backupCard(),
+    !isHidden({ group: '', plural: 'persistentvolumes' }) && replicationCard(),
+  ].filter(Boolean);
   const stops = [resources, ...cards].map(({ stop }) => stop);
   const tile = (kind, title, count, heard = () => {}) => {
-    if (!kind) return null;
+    if (!kind || isHidden(kind)) return null;
     const number = h('strong', {}, '…');
     const detail = h('span', {}, '');
     const bar = h('div', { class: 'share' });

@@ -1,6 +1,7 @@
 // The page of one object, with tabs for overview, logs, shell, YAML and events.
 
-import { about, podsOf } from './about.mjs';
+import { about, podsOf, showsEvents } from './about.mjs';
+import { isHidden } from './access.mjs';
 import { escapeFieldValue, json, place, refusal } from './api.mjs';
 import { actions } from './actions.mjs';
 import { barred, forbid, h } from './dom.mjs';
@@ -18,7 +19,7 @@ export function showing(kind, namespace, name, wanted) {
   const trouble = h('p', { class: 'trouble', role: 'status', hidden: true });
   const content = h('div', { class: 'content' });
   const element = h('section', { class: 'page' },
-    h('header', {}, h('div', {}, h('a', { class: 'up', href: listPage(kind) }, kind.kind), h('h1', {}, name), namespace && h('span', { class: 'count' }, namespace)), buttons),
+    h('header', {}, h('div', {}, h('a', { class: 'up', href: isHidden(kind) ? '#/' : listPage(kind) }, kind.kind), h('h1', {}, name), namespace && h('span', { class: 'count' }, namespace)), buttons),
     tabs, trouble, content);
   const open = (id) => {
     state.pane?.stop();
@@ -57,7 +58,10 @@ export function showing(kind, namespace, name, wanted) {
   const once = async (refused) => {
     const object = await json(place(kind, namespace, name)).catch(() => null);
     if (state.isOver) return;
-    says(object ? 'This page does not update, because you do not have permission to watch this object.' : refused.message);
+
+    // A RoleBinding never allows watching its Namespace, and the usage on that page updates anyway.
+    const notice = kind.plural === 'namespaces' ? '' : 'This page does not update, because you do not have permission to watch this object.';
+    says(object ? notice : refused.message);
     if (object) take(object);
   };
   const watch = new Watch(place(kind, namespace), ({ rows }, error) => {
@@ -88,7 +92,7 @@ function offer(kind, object) {
     (isPod || hasPods) && ['logs', 'Logs', refusal('get', find('', 'pods'), namespace, isPod ? name : '', 'log')],
     isPod && ['shell', 'Shell', refusal('create', kind, namespace, name, 'exec')],
     ['yaml', 'YAML'],
-    ['events', 'Events'],
+    showsEvents(object.metadata) && ['events', 'Events'],
   ].filter(Boolean);
 }
 

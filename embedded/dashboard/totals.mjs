@@ -1,6 +1,7 @@
 // The CPU and memory cards of the overview: usage, requests and allocatable capacity. A total that could not be read,
 // or that lacks some nodes or pods, is marked as such.
 
+import { isHidden } from './access.mjs';
 import { place } from './api.mjs';
 import { h } from './dom.mjs';
 import { formatResource } from './resources.mjs';
@@ -98,6 +99,7 @@ export function meter(share) {
  * @param {string} namespace
  */
 export function totals(namespace) {
+  const showsCapacity = !isHidden({ group: '', plural: 'nodes' });
   /** @type {Parameters<typeof totalLines>[1]} */
   const lists = { nodes: {}, pods: {}, metrics: {} };
   /** @type {[Resource, string][]} */
@@ -110,7 +112,8 @@ export function totals(namespace) {
   const update = (changes) => {
     Object.assign(lists, changes);
     for (const { resource, body } of cards) {
-      body.replaceChildren(...totalLines(resource, lists, namespace).map(({ name, text, share, note }) =>
+      const lines = totalLines(resource, lists, namespace).filter(({ name }) => showsCapacity || name !== 'Capacity');
+      body.replaceChildren(...lines.map(({ name, text, share, note }) =>
         h('div', { class: 'total' }, h('span', {}, name), h('span', {}, text), share !== undefined && meter(share), note && h('small', { class: 'state wait' }, note))));
     }
   };

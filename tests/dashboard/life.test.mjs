@@ -64,7 +64,7 @@ test('going offline is shown at once, and watches resume when back online', asyn
 test('a user limited to one namespace gets a hint and the reason', async () => {
   server.may = (verb, plural, namespace) => verb === 'list' && plural === 'pods' && namespace === 'shop';
   await open();
-  await until('the reason on the overview', says('You do not have permission to list these.'));
+  await until('the prompt on the overview', says('Select a namespace'));
   go('#/list/-/pods');
   await until('the way', says('Type the name of a namespace at the top'));
   assert.ok(!seen().includes('web'));

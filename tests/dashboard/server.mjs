@@ -18,11 +18,14 @@ function tableRow(plural, { cells, object }, include) {
   return { cells: columns(plural).map(({ name }) => all[name]), object: include === 'Object' ? object : { metadata: object.metadata } };
 }
 
+let servers = 0;
+
 export class Server {
   isUp = true;
   /** @type {(verb: string, plural: string, namespace: string) => boolean} RBAC. It allows everything by default. */
   may = () => true;
-  token = 'secret';
+  /** Each server has its own token, because the dashboard caches access reviews by token. */
+  token = `secret-${servers += 1}`;
   /** What nodes remember. */
   history = { nodes: [] };
   /** @type {{ nodes: object[], pods: object[] }} The current usage. */

@@ -68,9 +68,9 @@ test('the overview shows totals of the cluster or of a namespace, and pod lists 
 });
 
 test('what the user may not read is not shown as healthy or empty', async () => {
-  server.may = (_, plural) => plural === 'namespaces';
+  server.may = (_, plural) => ['namespaces', 'pods'].includes(plural);
   await open();
-  await shows('Usage No permission to list metrics Requests No permission to list pods Capacity No permission to list nodes');
+  await shows('Usage No permission to list metrics Requests 0 cores Capacity No permission to list nodes');
   await shows('Upgrade Unknown You do not have permission to list UpgradePlans.');
   await shows('Backups Unknown You do not have permission to list ConfigMaps in kube-system.');
   server.put('pods', 'web', 'Running', 'shop', { metadata: { creationTimestamp: CREATED }, spec: { containers: [] } });
