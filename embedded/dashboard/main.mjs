@@ -13,12 +13,14 @@ import { listing } from './list.mjs';
 import { namespaceGpus } from './namespace-gpus.mjs';
 import { overview } from './overview.mjs';
 import { showing } from './show.mjs';
+import { TabSession } from './tab-session.mjs';
 import { usagePage } from './usage-page.mjs';
 import { pause, rest, Watch } from './watch.mjs';
 
 const root = document.getElementById('root');
 const WHO = { apiVersion: 'authentication.k8s.io/v1', kind: 'SelfSubjectReview' };
 const state = { page: null, who: '', namespace: sessionStorage.getItem('namespace') ?? '', names: null };
+const tabs = new TabSession(signOut);
 
 /** The authenticated user, or null. A client certificate works without a token. */
 async function user() {
@@ -29,6 +31,20 @@ async function user() {
     if (error.code === 401 || error.code === 403) return null;
     throw error;
   }
+}
+
+/** The user of this tab, or else that of another open tab, or null. */
+async function restoreUser() {
+  const name = await user();
+  if (name) return name;
+
+  // An invalid token must not be offered to other tabs.
+  session.token = '';
+  session.token = await tabs.requestToken();
+
+  const shared = session.token ? await user() : null;
+  if (!shared) session.token = '';
+  return shared;
 }
 
 function signIn(message = '') {
@@ -65,6 +81,11 @@ function signOut() {
   session.draft = null;
 }
 
+function signOutAllTabs() {
+  tabs.signOutOtherTabs();
+  signOut();
+}
+
 async function enter(name) {
   // Never show one user's draft to another user.
   if (state.who !== name) session.draft = null;
@@ -94,7 +115,7 @@ async function enter(name) {
     h('header', { class: 'top' },
       h('button', { class: 'burger', 'aria-label': 'Menu', onclick: () => document.body.classList.toggle('open') }, '☰'),
       h('a', { class: 'brand', href: '#/' }, 'rk'), home, names, h('span', { class: 'who', title: name }, name),
-      session.token && h('button', { onclick: signOut }, 'Sign out')),
+      session.token && h('button', { onclick: signOutAllTabs }, 'Sign out')),
     state.menu, state.main);
   state.names = isHidden({ group: '', plural: 'namespaces' }) ? null : new Watch('/api/v1/namespaces', ({ rows }) => {
     names.replaceChildren(...[...rows.values()].map(({ object }) => h('option', { value: object.metadata.name })));
@@ -207,7 +228,7 @@ async function start() {
   for (let failures = 0; ; failures += 1) {
     try {
       // Send both requests in parallel. Without a login the second fails and is repeated afterwards.
-      const [name] = await Promise.all([user(), discover().catch(() => {})]);
+      const [name] = await Promise.all([restoreUser(), discover().catch(() => {})]);
       return name ? await enter(name) : signIn();
     } catch (error) {
       if (error.code < 500) return signIn(error.message);

@@ -121,7 +121,26 @@ const storage = new Map();
 
 let hash = '';
 
+const channels = new Set();
+
+/** A test plays another tab by opening its own channel. */
+class BroadcastChannel {
+  constructor(name) {
+    this.name = name;
+    channels.add(this);
+  }
+
+  postMessage(data) {
+    begin(() => {
+      for (const channel of channels) {
+        if (channel !== this && channel.name === this.name) channel.onmessage?.({ data });
+      }
+    });
+  }
+}
+
 const here = {
+  BroadcastChannel,
   document: {
     body, hidden: false, title: '', createElement: (name) => new Element(name),
     getElementById: (id) => body.all((one) => one.id === id)[0] ?? null,
@@ -184,6 +203,7 @@ export async function until(what, holds) {
 /** Opens the pages anew, as a browser does that loads them: what ran before is gone. */
 export async function open(there = '') {
   timers.clear();
+  channels.clear();
   page = new EventTarget();
   body.replaceChildren(...['root', 'toasts'].map((id) => Object.assign(new Element('div'), { id })));
   hash = there;
