@@ -59,7 +59,7 @@ export function about(kind, object) {
   const parameters = podsOf(kind, object);
   const needs = parameters && attention();
   const pods = parameters && table(find('', 'pods'), object.metadata.namespace ?? '', { parameters, heard: needs.show });
-  const element = h('div', { class: 'about' }, banner?.element, needs?.element, news.element, facts, resources?.element, used(kind, object), pods && [h('h2', {}, 'Pods'), pods.element]);
+  const element = h('div', { class: 'about' }, banner?.element, needs?.element, news.element, resources?.element, facts, used(kind, object), pods && [h('h2', {}, 'Pods'), pods.element]);
 
   const stop = () => {
     for (const part of [banner, resources, needs, news, pods]) part?.stop();

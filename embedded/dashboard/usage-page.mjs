@@ -88,7 +88,7 @@ function idleGpuCard(sources) {
   return h('section', { class: 'card table-card' },
     h('h2', {}, `GPUs that were allocated but idle in the last ${IDLE_MINUTES} minutes`),
     rows.length > 0 ? dataTable(['Pod', 'Namespace', 'Node', 'Idle GPUs'], rows) : h('p', {}, 'No idle GPUs were recorded.'),
-    unmeasured > 0 && h('small', {}, `Pods without recorded GPU time: ${unmeasured}. Their GPUs may also be idle.`));
+    unmeasured > 0 && h('small', {}, `Pods without recorded GPU time: ${unmeasured}. Their GPUs may be idle, and GPU hours may be too low.`));
 }
 
 /** @param {UsageSources} sources */
