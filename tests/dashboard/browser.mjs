@@ -1,6 +1,11 @@
 // A browser, as far as the dashboard needs one: elements, an address, storage, and a clock that goes when a test lets it. Importing it
 // makes it the place where the pages run.
 
+import { setMaxListeners } from 'node:events';
+
+// Each watch adds listeners to the page, and browsers have no limit.
+setMaxListeners(0);
+
 const BOOLEANS = ['checked', 'disabled', 'hidden', 'selected'];
 const TEXTS = { className: 'class', id: 'id', max: 'max', title: 'title' };
 

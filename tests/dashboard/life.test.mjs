@@ -172,7 +172,7 @@ test('a node is drained as fast as budgets allow', async () => {
   await open();
   await until('the kinds', says('Pods'));
   await discover();
-  server.put('pods', 'web', 'Running', 'shop', running('web'));
+  server.put('pods', 'web', 'Running', 'shop', { ...running('web'), spec: { nodeName: 'n1' } });
   server.budget = 2;
   let isCordoned = false;
   const draining = drain('n1', async () => { isCordoned = true; });

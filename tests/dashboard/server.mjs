@@ -18,6 +18,16 @@ function tableRow(plural, { cells, object }, include) {
   return { cells: columns(plural).map(({ name }) => all[name]), object: include === 'Object' ? object : { metadata: object.metadata } };
 }
 
+/** Whether an object matches a field selector. Throws if the selector is invalid. */
+function matches(object, selector) {
+  return (selector?.match(/(?:\\.|[^,])+/g) ?? []).every((term) => {
+    const [, path, operator, value] = /^([\w.]+)(!?=)((?:\\.|[^=\\])*)$/.exec(term);
+    const actual = path.split('.').reduce((parent, key) => parent?.[key], object) ?? '';
+
+    return (actual === value.replace(/\\(.)/g, '$1')) === (operator === '=');
+  });
+}
+
 let servers = 0;
 
 export class Server {
@@ -26,6 +36,9 @@ export class Server {
   may = () => true;
   /** Each server has its own token, because the dashboard caches access reviews by token. */
   token = `secret-${servers += 1}`;
+  username = 'jane';
+  /** @type {Record<string, object>} Usage history by duration. Other durations get `history`. */
+  histories = {};
   /** What nodes remember. */
   history = { nodes: [] };
   /** @type {{ nodes: object[], pods: object[] }} The current usage. */
@@ -47,7 +60,8 @@ export class Server {
   /** Everybody who watches hears of it; who cannot be reached does not. */
   put(plural, name, status, namespace = '', more = {}) {
     this.#version += 1;
-    const metadata = { name, namespace, uid: `${plural}/${namespace}/${name}`, resourceVersion: String(this.#version), ...more.metadata };
+    const creationTimestamp = '2026-01-02T03:04:05Z';
+    const metadata = { name, namespace, creationTimestamp, uid: `${plural}/${namespace}/${name}`, resourceVersion: String(this.#version), ...more.metadata };
     const row = { cells: [name, status, ''], object: { ...more, metadata } };
     this.#objects.set(metadata.uid, { plural, namespace, row, version: this.#version });
     for (const watch of this.#watches) {
@@ -74,7 +88,7 @@ export class Server {
     if (!this.isUp) throw new TypeError('fetch failed');
     const { pathname, searchParams } = new URL(path, 'https://server');
     const isKnown = headers.Authorization === `Bearer ${this.token}`;
-    if (pathname.endsWith('/selfsubjectreviews')) return Response.json({ status: { userInfo: { username: isKnown ? 'jane' : 'system:anonymous' } } });
+    if (pathname.endsWith('/selfsubjectreviews')) return Response.json({ status: { userInfo: { username: isKnown ? this.username : 'system:anonymous' } } });
     if (!isKnown) return failure(401, 'Unauthorized');
     if (method === 'POST' && pathname.endsWith('/selfsubjectaccessreviews')) {
       const { verb, resource, namespace } = JSON.parse(body).spec.resourceAttributes;
@@ -82,18 +96,22 @@ export class Server {
     }
     if (pathname === '/version') return Response.json({ gitVersion: 'v1.37.0' });
     if (pathname === '/api' || pathname === '/apis') return this.#discovery(pathname === '/api');
-    if (searchParams.has('history')) return Response.json(this.history);
+    const [, scope = ''] = /\/namespaces\/([^/]+)/.exec(pathname) ?? [];
+    if (pathname.startsWith('/apis/metrics.k8s.io/') && !this.may('list', 'metrics', scope)) return failure(403, 'metrics are forbidden');
+    if (searchParams.has('history')) return Response.json(this.histories[searchParams.get('history')] ?? this.history);
     const one = /^\/api\/v1\/namespaces\/([^/]+)\/pods\/([^/]+)(?:\/(log|eviction))?$/.exec(pathname);
     if (one) return this.#pod(method, one.slice(1), searchParams);
     const [, measured] = /^\/apis\/metrics\.k8s\.io\/.*\/(nodes|pods)$/.exec(pathname) ?? [];
-    if (measured) return this.may('list', 'metrics', '') ? Response.json({ items: this.metrics[measured] }) : failure(403, 'metrics are forbidden');
+    if (measured) return Response.json({ items: this.metrics[measured] });
     const [, namespace = '', plural, name] = /^\/(?:api|apis\/[^/]+)\/v1\/(?:namespaces\/([^/]+)\/)?([a-z]+)(?:\/([^/]+))?$/.exec(pathname) ?? [];
     if (!plural) return failure(404, 'the server could not find the requested resource');
     if (name) return this.#get(plural, namespace, name);
     if (!this.may('list', plural, namespace)) return failure(403, `${plural} is forbidden: User "jane" cannot list resource "${plural}"`);
     if (pathname.startsWith('/apis/') && !this.#served.some((kind) => kind[1] === plural)) return failure(404, 'the server could not find the requested resource');
     const table = headers.Accept.includes('as=Table') && (searchParams.get('includeObject') ?? 'Metadata');
-    return searchParams.has('watch') ? this.#watch(plural, namespace, Number(searchParams.get('resourceVersion')), signal, table) : this.#list(plural, namespace, table, Number(searchParams.get('continue')));
+    const selector = searchParams.get('fieldSelector');
+    if (searchParams.has('watch')) return this.#watch(plural, namespace, Number(searchParams.get('resourceVersion')), signal, table, selector);
+    return this.#list(plural, namespace, table, Number(searchParams.get('continue')), selector);
   }
 
   #discovery(isCore) {
@@ -104,7 +122,7 @@ export class Server {
   }
 
   #get(plural, namespace, name) {
-    if (!this.may('get', plural, namespace)) return failure(403, `${plural} "${name}" is forbidden`);
+    if (!this.may('get', plural, plural === 'namespaces' ? name : namespace)) return failure(403, `${plural} "${name}" is forbidden`);
     const known = this.#objects.get(`${plural}/${namespace}/${name}`);
     return known ? Response.json(known.row.object) : failure(404, `${plural} "${name}" not found`);
   }
@@ -137,13 +155,13 @@ export class Server {
   page = Infinity;
   breaks = 0;
 
-  #list(plural, namespace, table, from) {
+  #list(plural, namespace, table, from, selector) {
     if (from && this.breaks > 0) {
       this.breaks -= 1;
       throw new TypeError('terminated');
     }
     const headers = { date: new Date(this.time ?? Date.now()).toUTCString() };
-    const all = this.#rows(plural, namespace);
+    const all = this.#rows(plural, namespace).filter(({ object }) => matches(object, selector));
     const next = from + this.page;
     const metadata = { resourceVersion: String(this.#version), ...(next < all.length ? { continue: String(next) } : {}) };
     const rows = all.slice(from, next);
@@ -152,11 +170,11 @@ export class Server {
   }
 
   /** What has changed since, and what changes. */
-  #watch(plural, namespace, since, signal, table) {
+  #watch(plural, namespace, since, signal, table, selector) {
     const watch = { plural, namespace };
     const body = new ReadableStream({
       start: (stream) => {
-        watch.tell = (row, type = 'MODIFIED') => stream.enqueue(new TextEncoder().encode(`${JSON.stringify({ type, object: table ? { kind: 'Table', rows: [tableRow(plural, row, table)] } : row.object })}\n`));
+        watch.tell = (row, type = 'MODIFIED') => matches(row.object, selector) && stream.enqueue(new TextEncoder().encode(`${JSON.stringify({ type, object: table ? { kind: 'Table', rows: [tableRow(plural, row, table)] } : row.object })}\n`));
         watch.end = () => stream.error(new TypeError('terminated'));
         this.#watches.add(watch);
         for (const row of this.#rows(plural, namespace, since)) watch.tell(row);

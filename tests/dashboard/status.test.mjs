@@ -64,7 +64,7 @@ test('the overview shows totals of the cluster or of a namespace, and pod lists 
   go('#/?namespace=shop');
   await shows('CPU in shop Usage 0.4 cores (10 %) Requests 0.5 cores (13 %)');
   go('#/list/-/pods');
-  await shows('web Running edge-2');
+  await until('the node', () => /web Running \w+ edge-2/.test(page()));
 });
 
 test('what the user may not read is not shown as healthy or empty', async () => {
@@ -180,6 +180,7 @@ test('the newest revision of each Helm release is listed without its values', as
    * @param {string} status
    */
   const put = (name, version, status) => server.put('secrets', `sh.helm.release.v1.${name}.v${version}`, '', 'shop', {
+    type: 'helm.sh/release.v1',
     // The data is not compressed, because decompression takes real time, which the page's clock does not wait for.
     metadata: { labels: { owner: 'helm', name, version: String(version), status } }, ...secret(Buffer.from(release(`1.0.${version}`))),
   });

@@ -27,3 +27,18 @@ fn dashboard_survives_server_and_network_failures() -> anyhow::Result<()> {
 fn dashboard_reports_cluster_status() -> anyhow::Result<()> {
     run("dashboard_reports_cluster_status", "status.test.mjs")
 }
+
+#[test]
+fn dashboard_reports_usage_to_each_user() -> anyhow::Result<()> {
+    run("dashboard_reports_usage_to_each_user", "usage.test.mjs")
+}
+
+#[test]
+fn dashboard_explains_objects_and_failures() -> anyhow::Result<()> {
+    run("dashboard_explains_objects_and_failures", "objects.test.mjs")
+}
+
+#[test]
+fn dashboard_renders_logs() -> anyhow::Result<()> {
+    run("dashboard_renders_logs", "logs.test.mjs")
+}
