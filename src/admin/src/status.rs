@@ -9,6 +9,7 @@
 mod backups;
 mod disk;
 mod events;
+mod jobs;
 mod leftover_replicas;
 mod load_balancers;
 mod manifests;
@@ -16,6 +17,7 @@ mod memory;
 mod nodes;
 mod operations;
 mod own_role;
+mod pending;
 mod pods;
 mod replacements;
 mod report;
@@ -33,7 +35,7 @@ use crate::requests::{Deadline, Failure, Requests};
 use anyhow::{Context, anyhow, ensure};
 use client::Api;
 use futures::FutureExt;
-use futures::future::{join, join_all, join3};
+use futures::future::{join, join_all, join3, join4};
 use host::ExitAction;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::List;
@@ -42,6 +44,7 @@ use kube::api::ListParams;
 use membership::kubeconfig;
 use membership::members::CERTIFICATES_PATH;
 use membership::members::certificates::CertificateList;
+use pending::PendingCauses;
 pub(crate) use report::Report;
 use report::{Check, Finding};
 use std::path::PathBuf;
@@ -171,16 +174,22 @@ async fn nodes_and_pods(api: &Requests, machine: &LocalMachine) -> Vec<Check> {
             )
             .await
         };
-        let (replaced, balancers) = join(replaced, load_balancers::check(api, services.as_deref())).await;
-        (pods, [balancers, Check::of("replaced components", replaced)])
+
+        let listed_pods = pods.as_deref().unwrap_or_default();
+        let causes = Box::pin(PendingCauses::fetch(api, listed_pods));
+        let jobs = Box::pin(jobs::check(api, listed_pods));
+        let balancers = load_balancers::check(api, services.as_deref());
+        let (replaced, balancers, causes, jobs) = join4(replaced, balancers, causes, jobs).await;
+
+        (pods, causes, [jobs, balancers, Check::of("replaced components", replaced)])
     };
     let volume_api = Api::<PersistentVolume>::all(api.client.clone());
     let list_volumes = api.deadline.limit(volume_api.list(&all));
-    let (listed, (pods, others), volumes) =
+    let (listed, (pods, causes, others), volumes) =
         join3(Box::pin(list_nodes), Box::pin(list_pods), Box::pin(list_volumes)).await;
     let reports = listed.as_ref().map(|(_, reports, _)| reports.as_slice());
     let mut checks = vec![nodes::conditions(listed.as_ref().map(|(list, ..)| list.as_slice()))];
-    checks.extend(nodes::checks(reports, pods.as_deref(), machine.memory()));
+    checks.extend(nodes::checks(reports, pods.as_deref(), &causes, machine.memory()));
     let lists = || Ok((volumes.as_deref()?, listed.as_ref()?.0.as_slice(), pods.as_deref()?));
     checks.push(volume_availability::check(lists()));
     checks.extend(others);

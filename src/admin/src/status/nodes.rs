@@ -1,6 +1,7 @@
 //! Checks the nodes' conditions, and what each node reports about its firewall, volumes and pods.
 
 use super::memory::{self, Summary};
+use super::pending::{PendingCauses, PendingPvc};
 use super::report::{Check, Finding, count};
 use super::{pods, volumes};
 use crate::requests::{Failure, Fetched, Requests};
@@ -103,6 +104,7 @@ fn responses<'r, T>(
 pub(super) fn checks(
     reports: Result<&[NodeReport], &Failure>,
     all_pods: Result<&[Pod], &Failure>,
+    causes: &PendingCauses,
     own_memory: Option<u64>,
 ) -> [Check; 4] {
     let [mut firewall, mut pods, mut volumes, mut memory] = ["firewall", "pods", "volumes", "memory"].map(Check::new);
@@ -117,13 +119,18 @@ pub(super) fn checks(
         };
         let silent = reports.unwrap_or_default().iter().filter(|one| one.summary.is_err() && one.diagnostics.is_err());
         let silent: Vec<&str> = silent.map(|report| report.name.as_str()).collect();
-        pods::check(&mut pods, all, &silent, volume_wait, Timestamp::now());
+        pods::check(&mut pods, all, &silent, volume_wait, causes, Timestamp::now());
+        pods.read(causes.steps.as_ref());
     }
     let summaries = responses(&mut volumes, reports, |report| &report.summary);
     let summaries: Vec<&Summary> = summaries.into_iter().map(|(_, summary)| summary).collect();
     volumes.findings = volumes::full(&summaries);
     memory.gaps.clone_from(&volumes.gaps);
     memory.summary = memory::summary(own_memory, &summaries);
+
+    let pending = volumes.read(causes.pvcs.as_deref()).unwrap_or_default();
+    volumes.findings.extend(pending.iter().filter_map(PendingPvc::finding));
+
     [pods, firewall, volumes, memory]
 }
 
@@ -188,7 +195,7 @@ mod tests {
             report("c", Some(InboundVerdict::Unknown { reason: "odd rule".into() })),
             report("d", None),
         ];
-        let [pods, firewall, volumes, _] = checks(Ok(&reports), Ok(&[]), None);
+        let [pods, firewall, volumes, _] = checks(Ok(&reports), Ok(&[]), &PendingCauses::none(), None);
         let what = "the host firewall of node b blocks Ingress traffic to 192.0.2.1:80 (chain c)";
         assert_eq!(firewall.findings, [Finding::new(what.into(), "on that host: ufw allow 80/tcp".into())]);
         assert_eq!(firewall.gaps, ["node d: late", "node c: odd rule"]);

@@ -2,6 +2,7 @@
 //! and a witness the list of members.
 
 use super::nodes::{self, NodeReport, SUMMARY_PATH};
+use super::pending::PendingCauses;
 use super::report::{Check, Finding};
 use super::servers::{self, READYZ};
 use crate::admin_socket::AdminClient;
@@ -100,7 +101,8 @@ async fn node(
     .await;
     let reports = [NodeReport { name, summary, diagnostics }];
     let mut checks = vec![nodes::conditions(own.as_ref().map(std::slice::from_ref))];
-    checks.extend(nodes::checks(Ok(&reports), pods.as_ref().map(|list| list.items.as_slice()), machine.memory()));
+    let pods = pods.as_ref().map(|list| list.items.as_slice());
+    checks.extend(nodes::checks(Ok(&reports), pods, &PendingCauses::none(), machine.memory()));
     checks
 }
 

@@ -1,8 +1,9 @@
 //! Diagnoses why a pod is not running and suggests a next step.
 
+use super::pending::{PendingCauses, StartStep};
 use super::report::{Check, Finding, count};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodStatus};
 
 /// A new pod or Service is not reported during this time, unless an error is known.
 pub(super) const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(60);
@@ -14,6 +15,7 @@ pub(super) fn check(
     pods: &[Pod],
     silent: &[&str],
     volume_wait: impl Fn(&Pod) -> Option<String>,
+    causes: &PendingCauses,
     now: Timestamp,
 ) {
     let is_unknown = |pod: &&Pod| {
@@ -23,7 +25,7 @@ pub(super) fn check(
     let (unknown, known): (Vec<&Pod>, Vec<&Pod>) = pods.iter().partition(is_unknown);
     let mut others = Vec::new();
     for pod in known {
-        match diagnose(pod, volume_wait(pod).as_deref(), now) {
+        match diagnose(pod, volume_wait(pod).as_deref(), causes, now) {
             Some(finding) => check.findings.push(finding),
             None => others.push(pod),
         }
@@ -50,7 +52,7 @@ fn summary(others: &[&Pod], troubled: usize) -> String {
 }
 
 /// Returns `None` if the pod is healthy, has succeeded or has just started.
-fn diagnose(pod: &Pod, volume_wait: Option<&str>, now: Timestamp) -> Option<Finding> {
+fn diagnose(pod: &Pod, volume_wait: Option<&str>, causes: &PendingCauses, now: Timestamp) -> Option<Finding> {
     let status = pod.status.as_ref()?;
     let place = PodName::new(pod);
     let old = |since: Option<Timestamp>| since.is_some_and(|since| now.duration_since(since) > GRACE_PERIOD);
@@ -65,8 +67,12 @@ fn diagnose(pod: &Pod, volume_wait: Option<&str>, now: Timestamp) -> Option<Find
     if phase == "Failed" {
         let reason =
             status.message.as_deref().or(status.reason.as_deref()).unwrap_or("a container exited with an error");
-        // A Job retries its pods and reports its own failure.
+        // A Job retries its pods. The `jobs` check reports its failure.
         let by_job = pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Job");
+        if let Some(container) = failed_container(pod).filter(|_| !by_job && status.reason.is_none()) {
+            return Some(Finding::new(format!("{} has failed: {}", place.title, container.what), container.next));
+        }
+
         // A pod that the node rejected or evicted has no logs.
         let next = match status.reason.as_deref() {
             Some("AppArmor") => {
@@ -84,6 +90,12 @@ fn diagnose(pod: &Pod, volume_wait: Option<&str>, now: Timestamp) -> Option<Find
         return Some(found);
     }
     let born = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let is_overdue = phase == "Pending" && old(born);
+    if let Some(pvc) = causes.pvc_of(pod).filter(|_| is_overdue) {
+        let text = format!("{} is waiting for PersistentVolumeClaim {}: {}", place.title, pvc.name, pvc.cause);
+        return Some(Finding::new(text, pvc.next_step()));
+    }
+
     if let Some(message) = unscheduled(status).filter(|_| old(born)) {
         return Some(Finding::new(
             format!("{} cannot be scheduled: {message}", place.title),
@@ -96,19 +108,79 @@ fn diagnose(pod: &Pod, volume_wait: Option<&str>, now: Timestamp) -> Option<Find
     if let Some(error) =
         volume_wait.filter(|error| !error.is_empty() || (phase == "Pending" && old(scheduled.or(born))))
     {
-        let why = if error.is_empty() { "the node is still waiting for its volumes" } else { error };
-        return Some(Finding::new(
-            format!("{} is stuck on a volume mount: {why}", place.title),
-            place.mount_advice(why),
-        ));
+        let why = match (error, causes.step_of(pod)) {
+            ("", Some((StartStep::Mount, message))) => message,
+            ("", _) => "the node is still waiting for its volumes",
+            _ => error,
+        };
+        return Some(not_started(&place, StartStep::Mount, why));
     }
     let ready = condition(status, "Ready").filter(|ready| ready.status == "True").is_some();
     let since = condition(status, "Ready").and_then(|ready| ready.last_transition_time.as_ref()).map(|time| time.0);
     if ready || !old(since.or(born)) {
         return None;
     }
+
+    if let Some((step, message)) = causes.step_of(pod).filter(|_| is_overdue) {
+        return Some(not_started(&place, step, message));
+    }
+
     let text = if phase == "Running" { "is running but not ready" } else { "has not started" };
     Some(Finding::new(format!("{} {text}", place.title), place.describe()))
+}
+
+fn not_started(place: &PodName, step: StartStep, message: &str) -> Finding {
+    let title = &place.title;
+
+    match step {
+        StartStep::Mount => {
+            Finding::new(format!("{title} is stuck on a volume mount: {message}"), place.mount_advice(message))
+        }
+        StartStep::Sandbox => Finding::new(format!("{title} has not started: {message}"), place.describe()),
+        StartStep::Pull => Finding::new(
+            format!("{title} is waiting for an image: {message}"),
+            format!("wait until the pull ends; for its progress: {}", place.describe()),
+        ),
+        StartStep::Containers => Finding::new(format!("{title} has not started"), place.describe()),
+    }
+}
+
+/// The name and state of a container that has failed. An OOM kill has priority, because it can cause other failures.
+fn termination(pod: &Pod) -> Option<(&str, &ContainerStateTerminated)> {
+    let status = pod.status.as_ref()?;
+    let containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    let terminated = containers.filter_map(|container| {
+        let state = container.state.as_ref()?.terminated.as_ref()?;
+        Some((container.name.as_str(), state))
+    });
+
+    terminated.filter(|(_, state)| state.exit_code != 0).max_by_key(|(_, state)| is_oom_kill(state))
+}
+
+fn is_oom_kill(state: &ContainerStateTerminated) -> bool {
+    state.reason.as_deref() == Some("OOMKilled")
+}
+
+pub(super) fn is_oom_killed(pod: &Pod) -> bool {
+    termination(pod).is_some_and(|(_, state)| is_oom_kill(state))
+}
+
+/// How a container of the pod has failed. The text does not name the pod.
+pub(super) fn failed_container(pod: &Pod) -> Option<Finding> {
+    let (name, state) = termination(pod)?;
+    let place = PodName::new(pod);
+
+    Some(match state.reason.as_deref() {
+        Some("OOMKilled") => Finding::new(
+            format!("container {name} was OOMKilled: it ran out of memory"),
+            format!("raise the container's memory limit, or reduce its usage; for the limit: {}", place.describe()),
+        ),
+        Some("StartError") => {
+            let message = state.message.as_deref().unwrap_or_default();
+            Finding::new(format!("container {name} cannot start: {message}"), place.describe())
+        }
+        _ => Finding::new(format!("container {name} exited with code {}", state.exit_code), place.logs(name, false)),
+    })
 }
 
 fn condition<'s>(status: &'s PodStatus, kind: &str) -> Option<&'s k8s_openapi::api::core::v1::PodCondition> {
@@ -207,6 +279,8 @@ impl PodName {
             "on a server: rk gpu ls shows which pods use the GPUs and why each node cannot run this pod".to_owned()
         } else if says("enough free storage") {
             "free some disk space, or add a node: rk volume ls shows what uses the space".to_owned()
+        } else if says("persistentvolumeclaim") && says("not found") {
+            format!("create the PVC, or correct the pod's claimName: rk kubectl -n {} get pvc", self.namespace)
         } else if says("persistentvolumeclaim") || says("for pvc") {
             format!("rk kubectl -n {} describe pvc", self.namespace)
         } else {
@@ -242,6 +316,7 @@ impl PodName {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::pending::{pending_pvcs, start_steps};
     use serde_json::json;
 
     fn told(status: serde_json::Value) -> Option<String> {
@@ -251,7 +326,7 @@ mod tests {
     fn with_volume_wait(status: serde_json::Value, wait: Option<&str>) -> Option<String> {
         let meta = json!({"name": "a", "namespace": "n", "creationTimestamp": "2026-06-01T00:00:00Z"});
         let pod: Pod = serde_json::from_value(json!({"metadata": meta, "status": status})).unwrap();
-        diagnose(&pod, wait, "2026-06-01T00:05:00Z".parse().unwrap())
+        diagnose(&pod, wait, &PendingCauses::none(), "2026-06-01T00:05:00Z".parse().unwrap())
             .map(|finding| format!("{} > {}", finding.what, finding.next))
     }
 
@@ -318,7 +393,7 @@ mod tests {
         };
         let pods = [pod(json!({"running": {}})), pod(json!({"waiting": {"reason": "CrashLoopBackOff"}}))];
         let mut result = Check::new("pods");
-        check(&mut result, &pods, &[], |_| None, Timestamp::UNIX_EPOCH);
+        check(&mut result, &pods, &[], |_| None, &PendingCauses::none(), Timestamp::UNIX_EPOCH);
         assert_eq!(result.summary.unwrap(), "1 running; 1 with problems");
     }
 
@@ -341,6 +416,7 @@ mod tests {
             ("1 node(s) did not have enough free storage", "rk volume ls"),
             ("pod has unbound immediate PersistentVolumeClaims", "describe pvc"),
             ("binding volumes: provisioning failed for PVC \"data\"", "describe pvc"),
+            ("persistentvolumeclaim \"data\" not found", "create the PVC"),
             ("1 Insufficient cpu.", "describe pod a"),
         ] {
             assert!(place.scheduling_advice(message).contains(words), "{message}");
@@ -361,7 +437,61 @@ mod tests {
         let status = serde_json::json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         let on = |node| serde_json::json!({"spec": {"nodeName": node, "containers": []}, "status": status});
         let (pods, mut result) = (["a", "b"].map(|node| serde_json::from_value(on(node)).unwrap()), Check::new("pods"));
-        check(&mut result, &pods, &["b"], |_| None, Timestamp::UNIX_EPOCH);
+        check(&mut result, &pods, &["b"], |_| None, &PendingCauses::none(), Timestamp::UNIX_EPOCH);
         assert_eq!(result.summary.unwrap(), "1 running; 1 on nodes that do not respond");
+    }
+
+    /// Diagnoses a Pending pod with a PVC. Each Event is the object's UID, the reason and the message, oldest first.
+    fn with_events(events: &[[&str; 3]]) -> String {
+        let now: Timestamp = "2026-06-01T00:05:00Z".parse().unwrap();
+        let metadata =
+            json!({"name": "a", "namespace": "n", "uid": "pod", "creationTimestamp": "2026-06-01T00:00:00Z"});
+        let spec =
+            json!({"containers": [], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "homes"}}]});
+        let pod = json!({"metadata": metadata, "spec": spec, "status": {"phase": "Pending"}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pvc =
+            json!({"metadata": {"name": "homes", "namespace": "n", "uid": "pvc"}, "status": {"phase": "Pending"}});
+
+        let mut items = Vec::new();
+        for (time, [uid, reason, message]) in events.iter().enumerate() {
+            let kind = if reason.contains("Failed") { "Warning" } else { "Normal" };
+            items.push(json!({"metadata": {"namespace": "n"}, "involvedObject": {"uid": uid}, "type": kind,
+                "reason": reason, "message": message, "lastTimestamp": time.to_string()}));
+        }
+        let events = json!({"items": items});
+
+        let pvcs = pending_pvcs(&json!({"items": [pvc]}), &json!({}), &events, now);
+        let causes = PendingCauses { pvcs: Ok(pvcs), steps: Ok(start_steps(&events)) };
+        diagnose(&pod, None, &causes, now).unwrap().what
+    }
+
+    #[test]
+    fn a_pending_pod_shows_the_failure_of_its_pvc() {
+        let events = [["pvc", "ProvisioningFailed", "no ReadWriteMany"], ["pvc", "ExternalProvisioning", "waiting"]];
+
+        assert_eq!(with_events(&events), "pod n/a is waiting for PersistentVolumeClaim homes: no ReadWriteMany");
+    }
+
+    #[test]
+    fn a_pending_pod_shows_its_newest_event() {
+        let events = [
+            ["pod", "FailedMount", "access denied"],
+            ["pod", "PullProgress", "1 of 9 GiB"],
+            ["pod", "PullProgress", "2 of 9 GiB"],
+            ["pod", "Pulled", "done"],
+        ];
+
+        assert_eq!(with_events(&events[..1]), "pod n/a is stuck on a volume mount: access denied");
+        assert_eq!(with_events(&events[..3]), "pod n/a is waiting for an image: 2 of 9 GiB");
+        assert_eq!(with_events(&events), "pod n/a has not started");
+    }
+
+    #[test]
+    fn a_failed_pod_shows_its_oom_kill() {
+        let killed = container(&json!({"terminated": {"exitCode": 137, "reason": "OOMKilled"}}));
+        let text = told(json!({"phase": "Failed", "containerStatuses": [killed]})).unwrap();
+
+        assert!(text.starts_with("pod n/a has failed: container c was OOMKilled"), "{text}");
     }
 }

@@ -71,7 +71,7 @@ fn round_robin<'e>(events: BTreeMap<WorkloadKey<'e>, &'e Value>) -> impl Iterato
     all.into_iter().map(|(_, about, event)| (about, event))
 }
 
-fn condition<'o>(object: &'o Value, kind: &str) -> Option<&'o Value> {
+pub(super) fn condition<'o>(object: &'o Value, kind: &str) -> Option<&'o Value> {
     let mut conditions = object["status"]["conditions"].as_array()?.iter();
     conditions.find(|condition| condition["type"] == kind && condition["status"] == "True")
 }
