@@ -805,6 +805,8 @@ Wants=network-online.target
 # The units after network-online.target must outlast the pods at shutdown.
 After=network-online.target remote-fs.target nvidia-persistenced.service nvidia-fabricmanager.service
 After=network.target
+# A Jetson must set its power mode before the first use of its GPU.
+After=nvpmodel.service
 Wants=$NAME-shutdown.service
 After=$NAME-shutdown.service
 

@@ -193,6 +193,7 @@ fn a_piped_script_installs_the_latest_server() {
         "Wants=rk-shutdown.service\nAfter=rk-shutdown.service\n",
         "TimeoutStopSec=90\n",
         "Delegate=yes\n",
+        "After=nvpmodel.service\n",
         "Restart=always\n",
         "After=network-online.target remote-fs.target ",
     ] {
