@@ -2,6 +2,7 @@
 //!
 //! The specification has no hooks: bind mounts replace the links, and `LD_LIBRARY_PATH` replaces `ldconfig`.
 
+use crate::driver_installation::Host;
 use crate::injection::LIBRARY_ROOT;
 use crate::inventory::Inventory;
 use crate::platform::Platform;
@@ -43,8 +44,10 @@ struct Node {
     r#type: &'static str,
     major: u32,
     minor: u32,
-    /// Every user can open the node, so the container needs no supplementary groups.
+    /// Every user can open the nodes that CUDA needs, so the container needs no supplementary groups.
     file_mode: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gid: Option<u32>,
 }
 
 #[derive(Serialize)]
@@ -78,7 +81,7 @@ impl Inventory {
             edits.device_nodes.retain(|node| !common.device_nodes.contains(node));
             Ok(Device {
                 name: name.into(),
-                container_edits: ContainerEdits { device_nodes: nodes(&edits), ..Default::default() },
+                container_edits: ContainerEdits { device_nodes: nodes(&self.host, &edits), ..Default::default() },
             })
         };
         let mut devices = Vec::new();
@@ -92,14 +95,14 @@ impl Inventory {
             cdi_version: "0.5.0",
             kind: "nvidia.com/gpu",
             devices,
-            container_edits: shared(&common, &writable),
+            container_edits: shared(&self.host, &common, &writable),
         };
         serde_json::to_string_pretty(&specification).map_err(|error| Error::Driver(error.to_string()))
     }
 }
 
 /// The edits for every container. `void` stops NVIDIA's own runtime, if installed, from applying them again.
-fn shared(common: &Edits, writable: &[PathBuf]) -> ContainerEdits {
+fn shared(host: &Host, common: &Edits, writable: &[PathBuf]) -> ContainerEdits {
     // A system directory in `LD_LIBRARY_PATH` would override the libraries that the image's programs bring with them.
     let dirs = common.library_folders.iter().rev().filter(|dir| dir.parent() == Some(Path::new(LIBRARY_ROOT)));
     let dirs: Vec<String> = dirs.map(|dir| text(dir)).collect();
@@ -114,16 +117,20 @@ fn shared(common: &Edits, writable: &[PathBuf]) -> ContainerEdits {
         container_path: text(&mount.container),
         options: [if writable.contains(&mount.container) { "rw" } else { "ro" }, "nosuid", "nodev", "bind"],
     };
-    ContainerEdits { env, device_nodes: nodes(common), mounts: common.mounts.iter().map(mount).collect() }
+    ContainerEdits { env, device_nodes: nodes(host, common), mounts: common.mounts.iter().map(mount).collect() }
 }
 
-fn nodes(edits: &Edits) -> Vec<Node> {
-    let node = |node: &crate::DeviceNode| Node {
-        path: text(&node.path),
-        r#type: "c",
-        major: node.major,
-        minor: node.minor,
-        file_mode: 0o666,
+fn nodes(host: &Host, edits: &Edits) -> Vec<Node> {
+    let node = |node: &crate::DeviceNode| {
+        let restricted = host.restricted_permissions(node);
+        Node {
+            path: text(&node.path),
+            r#type: "c",
+            major: node.major,
+            minor: node.minor,
+            file_mode: restricted.map_or(0o666, |permissions| permissions.mode),
+            gid: restricted.map(|permissions| permissions.group),
+        }
     };
     edits.device_nodes.iter().map(node).collect()
 }

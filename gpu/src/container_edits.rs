@@ -54,6 +54,13 @@ impl Inventory {
         }
         injection.groups.extend(self.host.device_groups(&injection.edits.device_nodes));
         injection.remove_duplicates();
+
+        for node in &injection.edits.device_nodes {
+            if let Some(permissions) = self.host.restricted_permissions(node) {
+                injection.restricted_nodes.insert(node.path.clone(), permissions);
+            }
+        }
+
         Ok(injection)
     }
 

@@ -9,10 +9,10 @@ use crate::driver_installation::Host;
 use crate::host_paths::under;
 use crate::nvml_output::{Gpu, Instance};
 use crate::platform::{device_node, required_group};
-use crate::{DeviceNode, Link};
+use crate::{DeviceNode, Link, NodePermissions};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -90,6 +90,19 @@ impl Host {
         nodes.iter().filter_map(|node| required_group(&fs::metadata(under(&self.root, &node.path)).ok()?)).collect()
     }
 
+    /// The host's permissions for Jetson's debugger and profiler nodes. Other nodes stay open to all users, because an
+    /// entrypoint that switches users loses its supplementary groups.
+    pub(crate) fn restricted_permissions(&self, node: &DeviceNode) -> Option<NodePermissions> {
+        let path = node.path.to_str()?;
+        let name = path.strip_prefix("/dev/nvgpu/").or_else(|| path.strip_prefix("/dev/nvhost-"))?;
+        if !name.split(['/', '-']).any(|word| ["dbg", "prof", "ctxsw"].contains(&word)) {
+            return None;
+        }
+
+        let metadata = fs::metadata(under(&self.root, &node.path)).ok()?;
+        Some(NodePermissions { mode: metadata.mode() & 0o666, group: metadata.gid() })
+    }
+
     /// The enabled devices of other drivers that exist on this host. A driver container has its own `/dev`.
     pub(crate) fn companions(&self, enabled: CompanionDevices) -> Vec<DeviceNode> {
         let patterns = [
@@ -115,15 +128,10 @@ impl Host {
         if self.library.is_none() || !nix::unistd::geteuid().is_root() {
             return false;
         }
-        let missing = [
-            ("nvidia", self.module.is_none()),
-            ("nvidia-uvm", !self.majors.contains_key("nvidia-uvm")),
-            // Vulkan and EGL need it, and a container cannot load it.
-            ("nvidia-modeset", !self.has_modeset()),
-        ];
+
         // Kernel modules are global, so they are loaded only for the real root.
         let is_real_root = self.root == Path::new("/");
-        let loaded = missing.into_iter().filter(|(module, missing)| is_real_root && *missing && load(module)).count();
+        let loaded = self.missing_modules().into_iter().filter(|module| is_real_root && load(module)).count();
         if loaded > 0 {
             // The version and the device numbers in `self` are from before the modules were loaded.
             Self::discover(&self.root, Some(&self.driver_root)).create_nodes();
@@ -133,6 +141,21 @@ impl Host {
         loaded > 0
     }
 
+    fn missing_modules(&self) -> Vec<&'static str> {
+        // NVIDIA's toolkit does not load these modules beside `nvgpu` either.
+        if self.has_only_nvgpu {
+            return Vec::new();
+        }
+
+        let missing = [
+            ("nvidia", self.module.is_none()),
+            ("nvidia-uvm", !self.majors.contains_key("nvidia-uvm")),
+            // Vulkan and EGL need it, and a container cannot load it.
+            ("nvidia-modeset", !self.has_modeset()),
+        ];
+        missing.into_iter().filter_map(|(module, is_missing)| is_missing.then_some(module)).collect()
+    }
+
     fn create_nodes(&self) {
         if self.module.is_some() {
             let gpus = entries(&self.root.join("proc/driver/nvidia/gpus"), "");
@@ -140,6 +163,8 @@ impl Host {
             let nodes = minors
                 .map(|minor| self.gpu(minor))
                 .chain([self.control()])
+                // On Thor, a container gets only the nodes that exist on the host.
+                .chain(self.uvm())
                 .chain(self.has_modeset().then(|| self.modeset()));
             // The administrator can restrict the nodes with module parameters.
             let parameter = |name| field(&self.root.join(PARAMETERS), name);
@@ -201,4 +226,37 @@ fn load(module: &str) -> bool {
     let loaded = modprobe.status().is_ok_and(|status| status.success());
     tracing::debug!(module, loaded, "ran modprobe for a missing kernel module");
     loaded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::tests::Root;
+
+    #[test]
+    fn orin_needs_the_discrete_modules_only_for_a_discrete_gpu() {
+        let root = Root::new();
+        root.write("sys/module/nvgpu/refcnt", "0\n");
+        assert!(root.host().missing_modules().is_empty());
+
+        root.write("sys/bus/pci/devices/0000:07:00.0/vendor", "0x10de\n");
+        root.write("sys/bus/pci/devices/0000:07:00.0/class", "0x030000\n");
+        assert_eq!(root.host().missing_modules(), ["nvidia", "nvidia-uvm", "nvidia-modeset"]);
+    }
+
+    #[test]
+    fn only_debugger_and_profiler_nodes_keep_the_mode_of_the_host() {
+        let root = Root::new();
+        for (path, expected) in [
+            ("/dev/nvhost-dbg-gpu", Some(0o660)),
+            ("/dev/nvgpu/igpu0/prof-ctx", Some(0o660)),
+            ("/dev/nvgpu/igpu0/ctrl", None),
+        ] {
+            root.write(path, "");
+            root.chmod(path, 0o660);
+
+            let permissions = root.host().restricted_permissions(&node(path, 1, 3));
+            assert_eq!(permissions.map(|permissions| permissions.mode), expected, "{path}");
+        }
+    }
 }

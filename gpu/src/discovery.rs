@@ -4,8 +4,10 @@ use crate::config::{CompanionDevices, Config, ConfigError};
 use crate::driver_installation::{self, Host};
 use crate::health::{self, Health};
 use crate::inventory_refresh::Reading;
-use crate::nvml_helper::{NvmlHelper, Watcher};
-use crate::nvml_output::{Event, Gpu, NO_FUNCTION, NO_PERMISSION, NOT_SUPPORTED, NvmlError, NvmlOutput};
+use crate::nvml_helper::{NvmlHelper, Watcher, unprivileged_groups};
+use crate::nvml_output::{
+    Event, Gpu, NO_FUNCTION, NO_PERMISSION, NOT_SUPPORTED, NvmlError, NvmlOutput, VERSION_MISMATCH,
+};
 use crate::platform::{FileCheck, Platform, sensors};
 use crate::{Error, Inventory, Settings, metrics};
 use std::collections::BTreeMap;
@@ -25,6 +27,8 @@ pub(crate) struct GpuDiscovery {
     unwatched: BTreeMap<String, u32>,
     /// Why the event watcher did not start.
     watcher_error: Option<NvmlError>,
+    /// The NVML error because of which libcuda lists the GPU.
+    fallback_reason: Option<NvmlError>,
     /// Unix time of the first scan.
     since: u64,
 }
@@ -51,6 +55,7 @@ impl GpuDiscovery {
             last_scan: None,
             unwatched: BTreeMap::new(),
             watcher_error: None,
+            fallback_reason: None,
             since,
         }
     }
@@ -73,8 +78,8 @@ impl GpuDiscovery {
             }
         };
         let Ok(mut host) = tokio::task::spawn_blocking(discover).await else { return };
-        let mode = if host.library.is_some() { "inventory" } else { "cuda-inventory" };
-        let mut output = self.helper.query(&host, mode).await;
+        host.is_helper_unprivileged = unprivileged_groups(&host).is_some();
+        let mut output = Box::pin(self.list_gpus(&mut host)).await;
         // This may assign a UUID, which is needed to recognize the GPU.
         if let Ok(output) = &mut output {
             host.identify(&mut output.gpus);
@@ -91,6 +96,32 @@ impl GpuDiscovery {
             LastScan { host, output, files, gpus }
         };
         self.last_scan = tokio::task::spawn_blocking(inspect).await.ok();
+    }
+
+    /// Lists the GPUs with NVML, or with libcuda if NVML is missing. If Orin's NVML fails and libcuda works, removes
+    /// NVML from `host`. The library that first lists the GPU stays in use, because the other may report another UUID.
+    async fn list_gpus(&mut self, host: &mut Host) -> Result<NvmlOutput, NvmlError> {
+        if host.library.is_none() || self.fallback_reason.is_some() {
+            host.library = None;
+            return self.helper.query(host, "cuda-inventory").await;
+        }
+
+        let has_known_gpus = self.last_scan.as_ref().is_some_and(|scan| !scan.gpus.is_empty());
+        let can_fall_back = host.has_only_nvgpu && host.libcuda.is_some() && !has_known_gpus;
+        let error = match self.helper.query(host, "inventory").await {
+            Err(error) if can_fall_back && error.code != VERSION_MISMATCH => error,
+            result => return result,
+        };
+
+        let without_nvml = Host { library: None, ..host.clone() };
+        match self.helper.query(&without_nvml, "cuda-inventory").await {
+            Ok(output) if !output.gpus.is_empty() => {
+                host.library = None;
+                self.fallback_reason = Some(error);
+                Ok(output)
+            }
+            _ => Err(error),
+        }
     }
 
     /// Reloads the configuration. If the file is invalid, logs a warning and keeps the previous configuration.
@@ -129,6 +160,10 @@ impl GpuDiscovery {
         let LastScan { host, output, files, .. } = last_scan;
         let mut inventory = Inventory::build(host.clone(), output, files, gpus, &self.config, self.since);
         inventory.warnings.extend(warnings);
+        if let Some(error) = &self.fallback_reason {
+            inventory.warnings.push(format!("NVML failed, so rk lists the GPU with libcuda: {error}"));
+        }
+
         let channel_error = self.lacks_channel().then(|| {
             // NVIDIA's device plugin refuses to start in this case.
             inventory.resources.iter_mut().flat_map(|one| &mut one.units).for_each(|unit| unit.healthy = false);

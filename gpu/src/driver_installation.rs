@@ -68,6 +68,10 @@ pub(crate) struct Host {
     pub(crate) product_name: String,
     /// The minor numbers of the GPUs that are not integrated.
     pub(crate) discrete_minors: Vec<u32>,
+    /// Whether the only GPU uses the `nvgpu` kernel module, as on Orin and older Jetson boards.
+    pub(crate) has_only_nvgpu: bool,
+    /// Whether the helper ran as `nobody` in the last scan.
+    pub(crate) is_helper_unprivileged: bool,
 }
 
 /// Whether the host has the NVIDIA kernel module or an NVIDIA GPU.
@@ -100,7 +104,9 @@ impl Host {
             fs::read_to_string(root.join("sys/class/dmi/id/product_name")).unwrap_or_default().trim().to_owned();
         let (root, driver_root) = (root.to_owned(), root.to_owned());
         let platform = Platform::detect(&root);
-        let host = Self { root, platform, driver_root, module, majors, product_name, ..Self::default() };
+        let has_only_nvgpu = root.join("sys/module/nvgpu").exists() && !card(&root);
+        let host =
+            Self { root, platform, driver_root, module, majors, product_name, has_only_nvgpu, ..Self::default() };
         let named = named.map(|path| path.strip_prefix("/").unwrap_or(path));
         let roots: Vec<PathBuf> =
             named.into_iter().chain(ROOTS.map(Path::new)).map(|below| host.root.join(below)).collect();

@@ -2,6 +2,7 @@
 
 use crate::config::{CompanionDevices, Config, MigStrategy};
 use crate::driver_installation::Host;
+use crate::nvml_helper::AS_ROOT_VARIABLE;
 use crate::nvml_output::{Gpu, NO_FUNCTION, NvmlError, NvmlOutput, VERSION_MISMATCH};
 use crate::platform::{FileCheck, Platform};
 use crate::{labels, preferred_allocation};
@@ -142,6 +143,10 @@ fn problem(host: &Host, error: Option<&NvmlError>) -> Option<String> {
         Some(error) if error.code == NO_FUNCTION => {
             Some(format!("the driver's library lacks {}: reinstall the driver", error.function))
         }
+        Some(error) if host.is_helper_unprivileged => Some(format!(
+            "{error}; rk queries the driver as the user nobody: if the driver works only for root, add \
+             {AS_ROOT_VARIABLE}=true to /etc/rk/rk.env (rk-agent.env on an agent) and restart rk"
+        )),
         Some(error) => Some(error.to_string()),
         None => None,
     }
@@ -214,4 +219,21 @@ fn share(devices: Vec<Device>, config: &Config) -> Vec<Resource> {
         }
     }
     resources
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nvml_output::NO_PERMISSION;
+
+    #[test]
+    fn a_failure_as_nobody_says_how_to_run_as_root() {
+        let error = NvmlError { code: NO_PERMISSION, function: "nvmlInit_v2".into(), text: "no permission".into() };
+
+        for is_helper_unprivileged in [true, false] {
+            let host = Host { library: Some("nvml".into()), is_helper_unprivileged, ..Host::default() };
+            let message = problem(&host, Some(&error)).unwrap();
+            assert_eq!(message.contains("RK_NVML_AS_ROOT=true"), is_helper_unprivileged, "{message}");
+        }
+    }
 }

@@ -38,6 +38,7 @@ mod self_test;
 mod sys;
 mod vgpu;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 pub use inventory::{Driver, Inventory, Resource, Unit};
@@ -78,6 +79,17 @@ pub struct Injection {
     pub files: Vec<GeneratedFile>,
     /// Problems that do not prevent the container from starting.
     pub warnings: Vec<String>,
+    /// The device nodes that keep the host's permissions, by path.
+    #[doc(hidden)]
+    pub restricted_nodes: BTreeMap<PathBuf, NodePermissions>,
+}
+
+/// The mode and group of a device node.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodePermissions {
+    pub mode: u32,
+    pub group: u32,
 }
 
 /// A symbolic link in the container.
@@ -95,7 +107,7 @@ pub struct GeneratedFile {
     pub contents: String,
 }
 
-/// A character device to create in the container, readable and writable for all. The host need not have it.
+/// A character device to create in the container, by default with mode 0666. The host need not have it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceNode {
     pub path: PathBuf,

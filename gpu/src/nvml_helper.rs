@@ -24,6 +24,10 @@ const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
 const NOBODY: u32 = 65534;
 
+/// Keeps the helper's root privileges. This is not a key of the GPU configuration, because the cluster can assign that
+/// configuration, including the path of the library that the helper loads.
+pub(crate) const AS_ROOT_VARIABLE: &str = "RK_NVML_AS_ROOT";
+
 /// How long to wait for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -119,7 +123,7 @@ impl NvmlHelper {
             command.args(["/proc/self/fd/0".as_ref(), library.as_os_str()]).args(arguments);
             command.env_clear().current_dir("/").kill_on_drop(true);
             command.stdin(program).stdout(OwnedFd::from(theirs.try_clone()?)).stderr(OwnedFd::from(theirs));
-            if let Some(groups) = host.helper_groups().filter(|_| nix::unistd::geteuid().is_root()) {
+            if let Some(groups) = unprivileged_groups(host) {
                 sys::run_as(&mut command, NOBODY, NOBODY, &groups);
             }
             Ok((command, ours))
@@ -131,6 +135,16 @@ impl NvmlHelper {
         };
         start().map_err(|error: io::Error| helper_error(format!("start {}: {error}", loader.display())))
     }
+}
+
+/// The helper's groups if it runs as `nobody`. `None` if it runs as rk's own user.
+pub(crate) fn unprivileged_groups(host: &Host) -> Option<Vec<u32>> {
+    let keeps_root = std::env::var(AS_ROOT_VARIABLE).is_ok_and(|value| value == "true" || value == "1");
+    if keeps_root || !nix::unistd::geteuid().is_root() {
+        return None;
+    }
+
+    host.helper_groups()
 }
 
 fn helper_error(text: String) -> NvmlError {

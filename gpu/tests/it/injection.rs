@@ -284,7 +284,7 @@ async fn graphics_gets_dri_links_and_device_groups() {
 }
 
 #[tokio::test]
-async fn creates_modeset_and_mig_nodes_on_the_host() {
+async fn creates_uvm_modeset_and_mig_nodes_on_the_host() {
     if !nix::unistd::geteuid().is_root() {
         return skip::because!("only root makes device nodes");
     }
@@ -300,6 +300,8 @@ async fn creates_modeset_and_mig_nodes_on_the_host() {
         let node = fs::metadata(machine.path("dev").join(name)).ok()?;
         Some((node.rdev(), node.mode() & 0o777, node.gid()))
     };
+    assert_eq!(node("nvidia-uvm"), Some((makedev(511, 0), 0o660, 44)));
+    assert_eq!(node("nvidia-uvm-tools"), Some((makedev(511, 1), 0o660, 44)));
     assert_eq!(node("nvidia-modeset"), Some((makedev(195, 254), 0o660, 44)));
     assert_eq!(node("nvidia-caps/nvidia-cap30"), Some((makedev(235, 30), 0o444, 0)));
     assert_eq!(node("nvidia-caps/nvidia-cap31"), Some((makedev(235, 31), 0o444, 0)));

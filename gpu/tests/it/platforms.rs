@@ -25,6 +25,13 @@ fn jetson(script: &str) -> Machine {
     machine
 }
 
+fn install_libcuda(machine: &Machine) {
+    machine.write("cuda.c", include_str!("../tegra_cuda.c"));
+    let library = machine.path(&format!("usr/lib64/libcuda.so.{VERSION}"));
+    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(library).arg(machine.path("cuda.c")).status();
+    assert!(built.unwrap().success());
+}
+
 /// The path and minor number of each device node that the first unit gets.
 fn nodes(inventory: &Inventory) -> Vec<String> {
     let edits = inventory.edits(&[inventory.resources[0].units[0].id.clone()], None).unwrap();
@@ -62,10 +69,7 @@ async fn board_without_nvml_is_listed_through_cuda() {
     for file in ["usr/lib64/libnvidia-ml.so.1", "proc/driver/nvidia/version", "dev/nvidiactl"] {
         fs::remove_file(machine.path(file)).unwrap();
     }
-    machine.write("cuda.c", include_str!("../tegra_cuda.c"));
-    let library = machine.path(&format!("usr/lib64/libcuda.so.{VERSION}"));
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(library).arg(machine.path("cuda.c")).status();
-    assert!(built.unwrap().success());
+    install_libcuda(&machine);
     let gpus = Gpus::watch(machine.settings());
     let now = when(&gpus, |now| now.is_settled || now.problem.is_some()).await;
     assert_eq!((healthy(&now, GPU), &now.problem), (vec![true], &None));
@@ -75,6 +79,21 @@ async fn board_without_nvml_is_listed_through_cuda() {
         ["Xavier", "volta", "11.4", "unknown"].map(Some)
     );
     assert_eq!(nodes(&now), ["/dev/nvhost-ctrl-gpu 5", "/dev/nvmap 3"]);
+    assert_eq!(gpus.loads().await.unwrap()[0].busy, Some(42));
+}
+
+#[tokio::test]
+async fn orin_is_listed_through_cuda_if_nvml_fails() {
+    let machine = jetson("gpus 1\ninit 999\n");
+    machine.write(CSV, ENTRIES);
+    machine.write("sys/module/nvgpu/refcnt", "0\n");
+    install_libcuda(&machine);
+
+    let gpus = Gpus::watch(machine.settings());
+    let now = when(&gpus, |now| now.is_settled || now.problem.is_some()).await;
+
+    assert_eq!(healthy(&now, GPU), [true], "{now:?}");
+    assert!(now.warnings.iter().any(|warning| warning.contains("NVML failed")), "{now:?}");
     assert_eq!(gpus.loads().await.unwrap()[0].busy, Some(42));
 }
 

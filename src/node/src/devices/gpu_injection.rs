@@ -46,12 +46,15 @@ pub(crate) fn inject(
     if has_user_namespace {
         // The host's groups are not mapped in the pod.
         injection.groups.clear();
+        for permissions in injection.restricted_nodes.values_mut() {
+            permissions.group = 0;
+        }
     }
     Ok(apply(injection, container))
 }
 
 fn apply(injection: Injection, container: &mut ContainerSpec) -> Injected {
-    let Injection { edits, links, groups, writable, files, warnings, .. } = injection;
+    let Injection { edits, links, groups, writable, files, warnings, restricted_nodes, .. } = injection;
     for file in files {
         container.add_generated_file(&file.path, file.contents);
     }
@@ -59,7 +62,12 @@ fn apply(injection: Injection, container: &mut ContainerSpec) -> Injected {
         host_path: node.path.clone(),
         container_path,
         permissions: "rw".to_owned(),
-        stated: DeviceOverrides { numbers: Some(('c', node.major, node.minor)), ..DeviceOverrides::default() },
+        stated: DeviceOverrides {
+            numbers: Some(('c', node.major, node.minor)),
+            mode: restricted_nodes.get(&node.path).map(|permissions| permissions.mode),
+            gid: restricted_nodes.get(&node.path).map(|permissions| permissions.group),
+            ..DeviceOverrides::default()
+        },
     };
     let mut devices: Vec<_> = edits.device_nodes.iter().map(|node| device(node, node.path.clone())).collect();
     let mut layer = LayerEdits::default();
@@ -105,5 +113,19 @@ mod tests {
         assert_eq!(nodes, [("/dev/dri/card1", numbers), ("/dev/dri/by-path/pci-card", numbers)]);
         assert_eq!(injected.layer.links, [(PathBuf::from("/lib/libcuda.so"), PathBuf::from("libcuda.so.1"))]);
         assert_eq!(container.user.supplementary, [44]);
+    }
+
+    #[test]
+    fn a_restricted_node_gets_its_mode_and_group() {
+        let path = PathBuf::from("/dev/nvhost-dbg-gpu");
+        let mut injection = Injection::default();
+        injection.edits.device_nodes.push(gpu::DeviceNode { path: path.clone(), major: 1, minor: 3 });
+        injection.restricted_nodes.insert(path, gpu::NodePermissions { mode: 0o660, group: 999 });
+
+        let mut container = ContainerSpec::default();
+        apply(injection, &mut container);
+
+        assert_eq!(container.devices[0].stated.mode, Some(0o660));
+        assert_eq!(container.devices[0].stated.gid, Some(999));
     }
 }
