@@ -3,6 +3,8 @@
 //! Settings for the plugin's own process are ignored. Unknown keys in the sharing section are errors, because a typo
 //! would silently disable sharing.
 
+mod unknown_keys;
+
 use serde::Deserialize;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -18,6 +20,9 @@ pub(crate) struct Config {
     /// Resource names per GPU model. The plugin parses this section but ignores it.
     resources: Option<Value>,
     imex: Option<Imex>,
+    /// One message for each unknown key.
+    #[serde(skip)]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// IMEX: memory sharing between machines over NVLink.
@@ -237,7 +242,7 @@ impl Config {
         } else if config.imex.as_ref().is_some_and(|imex| !imex.is_known()) {
             ("imex.channelIDs must be [] or [0]", "channelIDs")
         } else {
-            return Ok(config);
+            return Ok(Self { warnings: unknown_keys::warnings(text, &file), ..config });
         };
         let keys = [format!("{word}:"), format!("{word}\":")];
         let has_key = |line: &str| {
@@ -426,5 +431,16 @@ mod tests {
         assert_eq!(which("2"), [true, true, false]);
         assert_eq!(which("[1, MIG-c]"), [false, true, true]);
         assert_eq!(which("['2:0']"), [false, false, true]);
+    }
+
+    #[test]
+    fn warns_about_misspelled_keys() {
+        assert!(parse(WHOLE).unwrap().warnings.is_empty());
+
+        for key in ["migStrategy", "sharedDevicesAllocationPolicy", "noTimestamp", "gpus", "channelIDs"] {
+            let warnings = parse(&WHOLE.replace(key, "typo")).unwrap().warnings;
+            assert_eq!(warnings.len(), 1, "{key}");
+            assert!(warnings[0].starts_with("/etc/rk/gpu.yaml: unknown key \"typo\" in "), "{warnings:?}");
+        }
     }
 }

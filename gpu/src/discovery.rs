@@ -160,6 +160,7 @@ impl GpuDiscovery {
         let LastScan { host, output, files, .. } = last_scan;
         let mut inventory = Inventory::build(host.clone(), output, files, gpus, &self.config, self.since);
         inventory.warnings.extend(warnings);
+        inventory.warnings.extend_from_slice(&self.config.warnings);
         if let Some(error) = &self.fallback_reason {
             inventory.warnings.push(format!("NVML failed, so rk lists the GPU with libcuda: {error}"));
         }

@@ -52,6 +52,12 @@ pub fn check(configuration: &str, name: &str) -> Result<(), String> {
     config::Config::parse(configuration, Path::new(name)).map(drop).map_err(|error| error.to_string())
 }
 
+/// Validates a configuration file, and returns its warnings. A missing file is valid.
+#[doc(hidden)]
+pub fn check_file(path: &Path) -> Result<Vec<String>, String> {
+    config::Config::load(path).map(|config| config.warnings).map_err(|error| error.to_string())
+}
+
 /// The container edits that give a container access to its allocated devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Edits {

@@ -12,13 +12,14 @@ use host::terminal::format_table;
 use node::GpuUse;
 use std::path::{Path, PathBuf};
 
-/// Lists the GPUs of this machine and the pods that wait for one.
+/// Lists the GPUs of this machine and the pods that wait for one. Fails afterwards if the configuration is invalid.
 pub async fn list_gpus(
     gpu_config: PathBuf,
     data_dir: &Path,
     state_dir: &Path,
     kubeconfig: &Path,
 ) -> anyhow::Result<()> {
+    let checked = check_config(&gpu_config, data_dir);
     let mut inventory = discover(gpu_config, data_dir).await;
     if !inventory.gpus.is_empty() {
         match async { AdminClient::connect(state_dir).await?.context("rk is not running")?.gpus().await }.await {
@@ -28,7 +29,28 @@ pub async fn list_gpus(
     }
     print!("{}", list(&inventory));
     pending::print_pending_pods(kubeconfig).await;
+
+    // With a driver, the list includes these warnings.
+    let warnings = checked?;
+    if inventory.driver.is_none() {
+        for warning in warnings {
+            println!("warning: {warning}");
+        }
+    }
+
     Ok(())
+}
+
+/// Validates the configuration that applies to this node, even without a driver. Returns its warnings.
+fn check_config(gpu_config: &Path, data_dir: &Path) -> anyhow::Result<Vec<String>> {
+    let assigned = assigned_config(data_dir);
+    let path = if assigned.exists() { assigned.as_path() } else { gpu_config };
+
+    gpu::check_file(path).map_err(anyhow::Error::msg)
+}
+
+fn assigned_config(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent").join(node::GPU_CONFIG)
 }
 
 /// Writes a CDI specification to the file `output`, or to standard output.
@@ -38,6 +60,10 @@ pub async fn write_cdi(
     output: Option<PathBuf>,
     capabilities: &str,
 ) -> anyhow::Result<()> {
+    for warning in check_config(&gpu_config, data_dir).unwrap_or_else(|error| vec![error.to_string()]) {
+        eprintln!("warning: {warning}");
+    }
+
     let inventory = discover(gpu_config, data_dir).await;
     if let (Some(problem), true) = (&inventory.problem, inventory.gpus.is_empty()) {
         bail!("no GPU can be used: {problem}");
@@ -56,7 +82,7 @@ pub async fn write_cdi(
 }
 
 async fn discover(gpu_config: PathBuf, data_dir: &Path) -> Inventory {
-    let assigned = Some(data_dir.join("agent").join(node::GPU_CONFIG));
+    let assigned = Some(assigned_config(data_dir));
     Gpus::look(Settings { config: Some(gpu_config), assigned, ..Settings::default() }).await
 }
 
@@ -180,5 +206,17 @@ mod tests {
         inventory.problem = Some("restart the machine".into());
         let text = list(&inventory);
         assert_eq!(text, "driver 550.54.14, library 570.124.06, CUDA up to 12.4\nproblem: restart the machine\n");
+    }
+
+    #[tokio::test]
+    async fn listing_fails_on_a_syntax_error_in_the_configuration() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = directory.path().join("gpu.yaml");
+        let absent = directory.path().join("absent");
+        std::fs::write(&config, "flags: [").unwrap();
+
+        let error = Box::pin(list_gpus(config, &absent, &absent, &absent)).await.unwrap_err();
+
+        assert!(error.to_string().contains("gpu.yaml: "), "{error}");
     }
 }
