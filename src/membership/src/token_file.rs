@@ -13,7 +13,27 @@ const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The token in a file, without surrounding white space.
 pub fn read(path: &Path) -> anyhow::Result<String> {
     let token = File::open(path).map_err(anyhow::Error::from).and_then(read_from);
-    token.with_context(|| format!("cannot read {}", path.display()))
+    let token = token.with_context(|| format!("cannot read {}", path.display()))?;
+
+    // This is not an error, because an existing cluster may have the quotes in its secret.
+    if let Some(mistake) = mistake(&token) {
+        tracing::warn!(file = %path.display(), "{mistake}");
+    }
+
+    Ok(token)
+}
+
+/// Describes a common mistake in the content of a token file, without revealing the token.
+#[doc(hidden)]
+pub fn mistake(token: &str) -> Option<&'static str> {
+    match token.trim_start_matches('\u{feff}').chars().next() {
+        None => Some("the token file is empty: write the token into it"),
+        Some('"' | '\'' | '\u{201c}' | '\u{2018}') => Some(
+            "the token file has quotes, which count as part of the token: remove them, unless the cluster was \
+             created with them",
+        ),
+        Some(_) => None,
+    }
 }
 
 /// Like [`read`], for standard input.

@@ -201,7 +201,11 @@ fn join_token(token: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Op
         (None, Some(path)) if path.as_os_str() == "-" => {
             Some(token_file::read_from(std::io::stdin()).context("--token-file -")?).filter(|token| !token.is_empty())
         }
-        (None, Some(path)) => Some(token_file::read(&path).context("--token-file")?),
+        (None, Some(path)) => {
+            let token = token_file::read(&path).context("--token-file")?;
+            ensure!(!token.is_empty(), "--token-file {} is empty: write the join token into it", path.display());
+            Some(token)
+        }
         (None, None) => None,
     };
     // An empty token would let anyone join.
@@ -376,5 +380,15 @@ mod tests {
         for bad in ["", "Edge", "a_b", "-a", "a..b"] {
             assert!(machine_name::check_node_name(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn an_empty_token_file_is_named_and_a_quoted_secret_is_unchanged() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error = join_token(None, Some(file.path().to_owned())).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("--token-file {} is empty", file.path().display())), "{error}");
+
+        std::fs::write(file.path(), "'secret'\n").unwrap();
+        assert_eq!(join_token(None, Some(file.path().to_owned())).unwrap().as_deref(), Some("'secret'"));
     }
 }
