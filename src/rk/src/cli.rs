@@ -255,7 +255,9 @@ impl Command {
             Self::Completion { shell } => print!("{}", shell.script()),
             Self::Version => println!("rk {}", VERSION.as_str()),
             Self::Complete { words } => {
-                completion::candidates(Cli::command(), &words).iter().for_each(|word| println!("{word}"));
+                for word in Box::pin(completion::complete(Cli::command(), &words)).await {
+                    println!("{word}");
+                }
             }
             Self::ManPages { directory } => std::fs::create_dir_all(&directory)
                 .and_then(|()| clap_mangen::generate_to(Cli::command(), &directory))

@@ -1,7 +1,11 @@
 //! Shell completion for `rk`. The scripts request candidates from `rk __complete`, and those after `rk kubectl` from the
-//! built-in kubectl, which also completes the names of objects.
+//! built-in kubectl. Both also complete the names of objects.
+
+mod object_names;
 
 use clap::{Arg, Command, ValueEnum};
+use object_names::NameQuery;
+use std::collections::HashMap;
 
 const BASH: &str = r#"# Load with: . <(rk completion bash)
 _rk() {
@@ -62,23 +66,80 @@ impl Shell {
     }
 }
 
-/// The subcommands, flags or values that can replace the last word, which may be empty or partial.
-pub(super) fn candidates(mut command: Command, words: &[String]) -> Vec<String> {
-    command.build();
-    let Some((prefix, before)) = words.split_last() else { return Vec::new() };
-    let mut command = &command;
-    // The flag whose value is the next word.
-    let mut pending: Option<&Arg> = None;
-    // bash passes the `=` of `--flag=value` as a word.
-    for word in before.iter().filter(|word| *word != "=") {
-        if pending.take().is_some() {
-            continue;
+/// The words before the one that is being completed.
+struct CommandLine<'a> {
+    /// The innermost subcommand.
+    command: &'a Command,
+    /// The flag whose value is the next word.
+    pending: Option<&'a Arg>,
+    /// The values of flags, by argument ID.
+    values: HashMap<&'a str, &'a str>,
+    positional_count: usize,
+}
+
+impl<'a> CommandLine<'a> {
+    fn parse(command: &'a Command, words: &'a [String]) -> Self {
+        let mut line = Self { command, pending: None, values: HashMap::new(), positional_count: 0 };
+
+        // bash passes the `=` of `--flag=value` as a word.
+        for word in words.iter().filter(|word| *word != "=") {
+            match word.split_once('=').filter(|(name, _)| line.flag(name).is_some()) {
+                Some((name, value)) => {
+                    line.push(name);
+                    line.push(value);
+                }
+                None => line.push(word),
+            }
         }
-        match command.find_subcommand(word) {
-            Some(subcommand) => command = subcommand,
-            None => pending = command.get_arguments().find(|flag| takes_next_word(flag, word)),
+
+        line
+    }
+
+    fn push(&mut self, word: &'a str) {
+        if let Some(flag) = self.pending.take() {
+            self.values.insert(flag.get_id().as_str(), word);
+        } else if let Some(subcommand) = self.command.find_subcommand(word) {
+            self.command = subcommand;
+        } else if word.starts_with('-') {
+            self.pending = self.flag(word);
+        } else {
+            self.positional_count += 1;
         }
     }
+
+    /// The flag that `word` names, if it takes a value.
+    fn flag(&self, word: &str) -> Option<&'a Arg> {
+        self.command.get_arguments().find(|flag| takes_next_word(flag, word))
+    }
+
+    /// The value of a flag: from the command line, from its variable, or its default.
+    fn value(&self, id: &str) -> Option<String> {
+        if let Some(value) = self.values.get(id) {
+            return Some((*value).to_owned());
+        }
+
+        let flag = self.command.get_arguments().find(|flag| flag.get_id().as_str() == id)?;
+        let variable = flag.get_env().and_then(|name| std::env::var(name).ok());
+        variable.or_else(|| flag.get_default_values().first().map(|value| value.to_string_lossy().into_owned()))
+    }
+}
+
+/// Everything that can replace the last word, including the names of objects in the cluster.
+pub(super) async fn complete(mut command: Command, words: &[String]) -> Vec<String> {
+    command.build();
+
+    match NameQuery::new(&command, words) {
+        Some(query) => Box::pin(query.run()).await,
+        None => candidates(command, words),
+    }
+}
+
+/// The subcommands, flags or values that can replace the last word, which may be empty or partial.
+fn candidates(mut command: Command, words: &[String]) -> Vec<String> {
+    command.build();
+    let Some((prefix, before)) = words.split_last() else { return Vec::new() };
+    let CommandLine { command, pending, .. } = CommandLine::parse(&command, before);
+
     let mut found: Vec<String> = match pending {
         Some(flag) => values(flag).collect(),
         None if prefix.starts_with('-') => {
