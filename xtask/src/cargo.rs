@@ -31,3 +31,13 @@ pub(crate) fn without_package_variables(program: &OsStr) -> Command {
     }
     command
 }
+
+/// Runs a task of the package `xtask-load`.
+pub(crate) fn load_task(task: &str) -> Command {
+    // `cargo run --release -p xtask` asks for optimized tasks. The test profile optimizes only the datastore.
+    let profile = if cfg!(debug_assertions) { "test" } else { "release" };
+
+    let mut cargo = command();
+    cargo.args(["run", "--package", "xtask-load", "--profile", profile, "--", task]);
+    cargo
+}

@@ -1,7 +1,7 @@
 //! `cargo xtask dist`: builds the files of a release (docs/internals/releasing.md).
 //!
-//! The files depend only on the commit, the signing key and the versions of the build tools. Everything that can be
-//! checked without an executable is checked before the first compilation.
+//! The files depend only on the commit, the signing key, the versions of the build tools and any PGO profile.
+//! Everything that can be checked without an executable is checked before the first compilation.
 
 mod commit;
 mod compile;
@@ -16,6 +16,7 @@ mod manuals;
 mod notices;
 mod output;
 mod package;
+pub(crate) mod pgo;
 mod programs;
 mod rpm;
 mod sbom;
@@ -57,6 +58,8 @@ pub(crate) struct Args {
     /// Package this file instead of compiling rk for the architecture. Can be repeated
     #[arg(long, value_name = "ARCH=PATH", value_parser = parse_prebuilt)]
     executable: Vec<(Arch, PathBuf)>,
+    #[command(flatten)]
+    profile: pgo::ProfileArgs,
 }
 
 fn parse_prebuilt(text: &str) -> Result<(Arch, PathBuf), String> {
@@ -75,6 +78,12 @@ impl Args {
             ensure!(selected.contains(arch), "--executable names {arch}, but --arch does not");
             ensure!(self.executable[..index].iter().all(|(other, _)| other != arch), "--executable names {arch} twice");
         }
+
+        let is_compiled = |arch: &Arch| self.executable.iter().all(|(given, _)| given != arch);
+        ensure!(
+            self.profile.pgo_profile.is_none() || selected.iter().any(|arch| arch.is_native() && is_compiled(arch)),
+            "--pgo-profile applies only to this machine's architecture, which is not being compiled"
+        );
         Ok(selected)
     }
 }
@@ -114,7 +123,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         let executable = match source {
             Source::Prebuilt(executable) => executable,
             Source::Compile(toolchain) => {
-                read_executable(&compile::run(workspace, &target_directory, arch, &toolchain, &commit)?, arch)?
+                let flags = if arch.is_native() { args.profile.rustflags() } else { Vec::new() };
+                read_executable(&compile::run(workspace, &target_directory, arch, &toolchain, &commit, &flags)?, arch)?
             }
         };
         eprintln!("packaging rk {VERSION} for {arch}");
@@ -154,11 +164,19 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 }
 
 /// Compiles the executable of a release without packaging it, and returns its path.
-pub(crate) fn build_for_host() -> anyhow::Result<PathBuf> {
-    let arch = Arch::ALL.into_iter().find(|arch| arch.is_native()).context("rk does not support this architecture")?;
+pub(crate) fn build_for_host(profile: &pgo::ProfileArgs) -> anyhow::Result<PathBuf> {
+    compile_for_host(&profile.rustflags())
+}
+
+fn native_arch() -> anyhow::Result<Arch> {
+    Arch::ALL.into_iter().find(|arch| arch.is_native()).context("rk does not support this architecture")
+}
+
+fn compile_for_host(pgo_flags: &[String]) -> anyhow::Result<PathBuf> {
+    let arch = native_arch()?;
     let commit = Commit::read(cargo::workspace())?;
 
-    compile::run(cargo::workspace(), &build_directory()?, arch, &Toolchain::find(arch)?, &commit)
+    compile::run(cargo::workspace(), &build_directory()?, arch, &Toolchain::find(arch)?, &commit, pgo_flags)
 }
 
 fn build_directory() -> anyhow::Result<PathBuf> {
@@ -184,7 +202,8 @@ mod tests {
 
     fn select(arch: &[Arch], executables: &[&str]) -> anyhow::Result<Vec<Arch>> {
         let executable = executables.iter().map(|text| parse_prebuilt(text).unwrap()).collect();
-        Args { arch: arch.to_vec(), key: None, output: None, executable }.architectures()
+        Args { arch: arch.to_vec(), key: None, output: None, executable, profile: pgo::ProfileArgs::default() }
+            .architectures()
     }
 
     #[test]

@@ -27,7 +27,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Task {
     /// Build the executable of a release for this machine, and print its path.
-    Build,
+    Build(dist::pgo::ProfileArgs),
     /// Build the files of a release.
     Dist(dist::Args),
     /// Sign an existing release with another key, without running any of its files.
@@ -49,6 +49,8 @@ enum Task {
     /// Update the list of the functions that a release keeps next to each other. Requires root.
     #[cfg(target_arch = "x86_64")]
     RecordHotCode,
+    /// Run benchmarks with an instrumented build, and write a profile for --pgo-profile. Requires root.
+    RecordPgoProfile { output: std::path::PathBuf },
     /// The linker of a release.
     #[command(hide = true)]
     Link(hot_code::link::Args),
@@ -68,17 +70,13 @@ struct Forwarded {
 
 impl Forwarded {
     fn run(&self, task: &str) -> anyhow::Result<()> {
-        let mut command = cargo::command();
-        command.args(["run", "--package", "xtask-load"]);
-        // `cargo run --release -p xtask` asks for optimized tasks. The test profile optimizes only the datastore.
-        command.args(["--profile", if cfg!(debug_assertions) { "test" } else { "release" }]);
-        Err(command.args(["--", task]).args(&self.arguments).exec()).context("cannot run cargo")
+        Err(cargo::load_task(task).args(&self.arguments).exec()).context("cannot run cargo")
     }
 }
 
 fn main() -> anyhow::Result<()> {
     match Cli::parse().task {
-        Task::Build => dist::build_for_host().map(|path| println!("{}", path.display())),
+        Task::Build(profile) => dist::build_for_host(&profile).map(|path| println!("{}", path.display())),
         Task::Dist(args) => dist::run(&args),
         Task::Sign(args) => dist::sign::run(&args),
         Task::Vm(args) => vm::run(&args),
@@ -90,6 +88,7 @@ fn main() -> anyhow::Result<()> {
         Task::GenTables(args) => gen_tables::run(&args),
         #[cfg(target_arch = "x86_64")]
         Task::RecordHotCode => hot_code::record::run(),
+        Task::RecordPgoProfile { output } => dist::pgo::record(&output),
         Task::Link(args) => hot_code::link::run(&args),
         Task::Bench(args) => args.run("bench"),
         Task::Chaos(args) => args.run("chaos"),

@@ -23,6 +23,7 @@ pub(super) fn run(
     arch: Arch,
     toolchain: &Toolchain,
     commit: &Commit,
+    pgo_flags: &[String],
 ) -> anyhow::Result<PathBuf> {
     eprintln!("compiling rk for {arch} with {}", toolchain.query(&["--version"])?);
     let triple = arch.triple();
@@ -41,6 +42,7 @@ pub(super) fn run(
     rustflags.push(format!("-Clink-arg=-Wl,-z,max-page-size={}", elf::largest_page_size(arch)));
     // These symbols include type arguments, so the list of hot code can name one instance of a generic function.
     rustflags.push("-Csymbol-mangling-version=v0".to_owned());
+    rustflags.extend_from_slice(pgo_flags);
     let cflags: Vec<_> =
         prefixes.iter().map(|prefix| format!("'-ffile-prefix-map={}'", prefix.replace('\'', r"'\''"))).collect();
 
@@ -60,7 +62,8 @@ pub(super) fn run(
         .env(format!("CC_{}", triple.replace('-', "_")), programs::c_compiler(arch))
         .env(format!("CFLAGS_{}", triple.replace('-', "_")), cflags.join(" "))
         .env("CC_SHELL_ESCAPED_FLAGS", "1")
-        .env("SOURCE_DATE_EPOCH", commit.time.to_string())
+        // With the commit's time, each commit would rebuild the C libraries and all crates that use them.
+        .env("SOURCE_DATE_EPOCH", "0")
         .env("RK_COMMIT", &commit.id)
         .env_remove("RK_RELEASE_KEY");
     if !arch.is_native() {
@@ -76,7 +79,7 @@ pub(super) fn run(
 
     programs::run(&mut command).with_context(|| format!("cannot compile rk for {arch}"))?;
     if is_ordered {
-        link::report_coverage(&output_directory)?;
+        link::report_coverage(&output_directory, !pgo_flags.is_empty())?;
     } else {
         eprintln!(
             "warning: rk will need more memory, because ordering its functions needs GNU ld {OLDEST_LD} or later"

@@ -50,11 +50,11 @@ pub(crate) fn write_wrapper(directory: &Path, compiler: &str) -> anyhow::Result<
     Ok(wrapper)
 }
 
-/// Prints how well the list matched in the last link.
-pub(crate) fn report_coverage(directory: &Path) -> anyhow::Result<()> {
+/// Prints how well the list matched in the last link. PGO inlines many of the listed functions.
+pub(crate) fn report_coverage(directory: &Path, uses_pgo: bool) -> anyhow::Result<()> {
     let percent: usize = fs::read_to_string(directory.join(COVERAGE)).context("the linker left no report")?.parse()?;
     eprintln!("ordered {percent}% of the functions in xtask/hot-code/functions.txt");
-    if percent < MINIMUM_COVERAGE {
+    if percent < MINIMUM_COVERAGE && !uses_pgo {
         eprintln!("warning: more of rk's code will be resident; update that list with `cargo xtask record-hot-code`");
     }
 
@@ -111,7 +111,8 @@ fn listed_symbols<'file>(functions: &Functions<'file>, groups: &Groups) -> (Vec<
 fn linker_script(symbols: &[&str]) -> String {
     let rules = symbols.iter().map(|symbol| format!("*(\".text.{symbol}\") *(\".text.unlikely.{symbol}\")\n"));
 
-    format!("SECTIONS {{ .text.hot : {{\n{}}} }} INSERT BEFORE .text;\n", rules.collect::<String>())
+    // With PGO, the compiler marks the hottest functions itself.
+    format!("SECTIONS {{ .text.hot : {{\n*(.text.hot.*)\n{}}} }} INSERT BEFORE .text;\n", rules.collect::<String>())
 }
 
 #[cfg(test)]

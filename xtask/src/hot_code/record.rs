@@ -21,7 +21,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this task starts containers, so run it as root");
     let busybox = fs::read("/bin/busybox").context("cannot read /bin/busybox; install busybox-static")?;
 
-    let rk = dist::build_for_host()?;
+    let rk = dist::build_for_host(&Default::default())?;
     let bytes = fs::read(rk.with_file_name(link::UNSTRIPPED)).context("the build left no executable with symbols")?;
     let functions = rust_functions(&object::File::parse(&*bytes)?);
 
