@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Empty, Full};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::budget::cost;
@@ -34,15 +35,15 @@ pub(crate) fn text(text: impl Into<Bytes>) -> Body {
 /// The progress of a request body.
 #[derive(Default)]
 pub(crate) struct UploadProgress {
-    frames: AtomicU64,
+    last_frame: Mutex<Option<Instant>>,
     too_large: AtomicBool,
     invalid: AtomicBool,
     waits_for_client: AtomicBool,
 }
 
 impl UploadProgress {
-    pub(crate) fn frames(&self) -> u64 {
-        self.frames.load(Ordering::Relaxed)
+    pub(crate) fn last_frame(&self) -> Option<Instant> {
+        *self.last_frame.lock()
     }
 
     /// Whether the backend could take more of the body than the client has sent.
@@ -104,7 +105,7 @@ impl http_body::Body for Upload {
             Some(Err(_)) => self.sent.invalid.store(true, Ordering::Relaxed),
             None => {}
         }
-        self.sent.frames.fetch_add(1, Ordering::Relaxed);
+        *self.sent.last_frame.lock() = Some(Instant::now());
         let size = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
         let buffered = size.min(self.uncharged);
         self.uncharged -= buffered;

@@ -443,4 +443,26 @@ mod tests {
         requests[0].1.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
         assert!(read_head(&mut requests[0].0).await.starts_with("HTTP/1.1 204"));
     }
+
+    #[tokio::test]
+    async fn a_request_with_a_body_gets_the_same_timeout() {
+        let (proxy, listener, mut arrivals) = handed_over().await;
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
+        client.write_all(get("/").as_bytes()).await.unwrap();
+        let first = arrivals.recv().await.unwrap();
+        let options = Options { read_timeout: 1000, ..Options::default() };
+        proxy.set_table(table(&[first.local_addr().unwrap()], Protocol::Http, options));
+
+        let request = get("/").replace("GET", "POST").replace("close", "close\r\nContent-Length: 1") + "a";
+        let mut client = TcpStream::connect(listener.address()).await.unwrap();
+        client.write_all(request.as_bytes()).await.unwrap();
+        let mut backend = arrivals.recv().await.unwrap();
+        read_head(&mut backend).await;
+
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_secs(1010)).await;
+        tokio::time::resume();
+        let response = tokio::time::timeout(Duration::from_secs(60), read_head(&mut client)).await;
+        assert!(response.unwrap().starts_with("HTTP/1.1 504"));
+    }
 }

@@ -186,6 +186,10 @@ impl Compiler<'_> {
         if flavor != Flavor::Traefik {
             self.settings.add_global_headers(&mut parsed.options);
         }
+        // As in k3s, a backend such as a model server may take any time to respond.
+        if flavor == Flavor::Rk && !annotations.contains_key("nginx.ingress.kubernetes.io/proxy-read-timeout") {
+            parsed.options.read_timeout = u32::MAX;
+        }
         if flavor == Flavor::Nginx {
             nginx::forward_other_preflights(&mut parsed.options);
         }

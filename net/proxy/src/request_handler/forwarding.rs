@@ -274,8 +274,9 @@ async fn send_with_timeout(
     // An idle HTTP/2 stream holds no connection, and is normal in gRPC.
     let limits_only_upload = seconds == u32::MAX && matches!(attempt.protocol, Protocol::Http | Protocol::Https);
     let idle_timeout = if limits_only_upload { UPLOAD_TIMEOUT } else { Duration::from_secs(u64::from(seconds)) };
-    let period = || (tokio::time::Instant::now() + idle_timeout, upload.map(UploadProgress::frames));
-    let (mut timer, (mut deadline, mut frames)) = (std::mem::take(&mut link.timer), period());
+    let mut deadline = tokio::time::Instant::now() + idle_timeout;
+    let mut timer = std::mem::take(&mut link.timer);
+
     let answer = {
         let mut answer = pin!(link.send(request));
         poll_fn(|cx| {
@@ -284,10 +285,11 @@ async fn send_with_timeout(
             }
             while timer.poll_until(deadline, cx).is_ready() {
                 let is_limited = !limits_only_upload || upload.is_some_and(UploadProgress::waits_for_client);
-                if is_limited && upload.map(UploadProgress::frames) == frames {
-                    return Poll::Ready(None);
-                }
-                (deadline, frames) = period();
+                deadline = match upload.and_then(UploadProgress::last_frame) {
+                    _ if !is_limited => tokio::time::Instant::now() + idle_timeout,
+                    Some(sent) if sent + idle_timeout > deadline => sent + idle_timeout,
+                    _ => return Poll::Ready(None),
+                };
             }
             Poll::Pending
         })

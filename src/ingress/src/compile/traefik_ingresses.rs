@@ -263,7 +263,8 @@ mod tests {
         };
         let length = i64::try_from(r#"Host("a") && PathPrefix("/feed")"#.len()).unwrap();
         assert_eq!(settings(route("traefik", &[])), (u32::MAX, Some((length, true))));
-        assert_eq!(settings(route("rk", &[])), (60, None));
-        assert_eq!(settings(route("rk", &[("router.priority", "7")])), (60, Some((7, false))));
+        assert_eq!(settings(route("rk", &[])), (u32::MAX, None));
+        assert_eq!(settings(route("rk", &[("router.priority", "7")])), (u32::MAX, Some((7, false))));
+        assert_eq!(settings(route("nginx", &[])), (60, None));
     }
 }
