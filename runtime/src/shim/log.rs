@@ -2,7 +2,8 @@
 //!
 //! Files are group-readable, as with other runtimes, for log collectors.
 //!
-//! Lines longer than [`CHUNK`] are split into partial entries. A file that reaches its size limit is renamed with a
+//! Lines longer than [`CHUNK`], and progress bars, are split into partial entries.
+//! A file that reaches its size limit is renamed with a
 //! timestamp, and the oldest files are removed.
 //!
 //! Administrators and logrotate delete, truncate and rename log files. So a file stays open only for [`OPEN_TIME`], and
@@ -100,6 +101,8 @@ impl Log {
             let (text, rest, full) = match data.iter().take(remaining + 1).position(|b| *b == b'\n') {
                 Some(end) => (&data[..end], &data[end + 1..], Some('F')),
                 None if data.len() > remaining => (&data[..remaining], &data[remaining..], Some('P')),
+                // A progress bar redraws its line, and may not end it for hours.
+                None if is_redrawn(pending, data) => (data, &data[data.len()..], Some('P')),
                 None => (data, &data[data.len()..], None),
             };
             pending.extend_from_slice(text);
@@ -228,6 +231,11 @@ fn push_entry(entries: &mut Vec<u8>, now: Timestamp, stream: Stream, tag: char, 
     entries.push(b'\n');
 }
 
+/// Whether the new part of an unfinished line has text after a carriage return.
+fn is_redrawn(pending: &[u8], new: &[u8]) -> bool {
+    pending.ends_with(b"\r") || new.split_last().is_some_and(|(_, start)| start.contains(&b'\r'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -319,5 +327,19 @@ mod tests {
         log.reopen().unwrap();
         log.write(Stream::Stdout, b"new\n");
         assert_eq!(without_times(&path), ["stdout F new"]);
+    }
+
+    #[test]
+    fn a_progress_bar_is_written_before_its_line_ends() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("0.log");
+        let mut log = Log::open(&path, LogLimits::default()).unwrap();
+        for text in ["one\r", "\n", "\r10%", "\r20%"] {
+            log.write(Stream::Stderr, text.as_bytes());
+        }
+
+        let written = fs::read_to_string(path).unwrap();
+        let entries: Vec<_> = written.split('\n').filter_map(|line| Some(line.split_once(" stderr ")?.1)).collect();
+        assert_eq!(entries, ["F one\r", "P \r10%", "P \r20%"]);
     }
 }
