@@ -1,12 +1,16 @@
-//! Reports Jobs that have failed or that wait to retry after an OOM kill, with the cause from their pods.
+//! Reports Jobs that have failed recently or that wait to retry after an OOM kill, with the cause from their pods.
 
 use super::events::{items, text};
 use super::pods::{failed_container, is_oom_killed};
 use super::report::{Check, Finding};
 use super::workloads::condition;
 use crate::requests::Requests;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
+
+/// Users keep failed Jobs, which must not make the cluster look unhealthy permanently.
+const REPORTED_FOR: SignedDuration = SignedDuration::from_hours(24);
 
 pub(super) async fn check(api: &Requests, pods: &[Pod]) -> Check {
     let jobs = api.get::<Value>("/apis/batch/v1/jobs").await;
@@ -15,9 +19,15 @@ pub(super) async fn check(api: &Requests, pods: &[Pod]) -> Check {
 }
 
 fn findings(jobs: &Value, pods: &[Pod]) -> Vec<Finding> {
-    let troubled = items(jobs).filter(|job| condition(job, "Failed").is_some() || awaits_retry(job));
+    let troubled = items(jobs).filter(|job| condition(job, "Failed").is_some_and(is_recent) || awaits_retry(job));
 
     troubled.filter(|job| !is_superseded(job, jobs)).filter_map(|job| finding(job, pods)).collect()
+}
+
+fn is_recent(condition: &Value) -> bool {
+    let time = text(&condition["lastTransitionTime"]).parse::<Timestamp>().ok();
+
+    time.is_none_or(|time| Timestamp::now().duration_since(time) < REPORTED_FOR)
 }
 
 fn awaits_retry(job: &Value) -> bool {
@@ -111,5 +121,13 @@ mod tests {
 
         let failing = json!({"items": [job("Complete", "1"), job("Failed", "2")]});
         assert_eq!(findings(&failing, &[])[0].next, "rk kubectl -n n describe job train");
+    }
+
+    #[test]
+    fn an_old_failure_is_not_reported() {
+        let mut old = job("Failed", "1");
+        old["status"]["conditions"][0]["lastTransitionTime"] = json!("2020-01-01T00:00:00Z");
+
+        assert!(findings(&json!({"items": [old]}), &[]).is_empty());
     }
 }
