@@ -23,7 +23,7 @@ mod pod_certificates;
 mod pod_complexity;
 mod pod_groups;
 mod pod_resize;
-mod pod_security;
+pub(crate) mod pod_security;
 pub(crate) mod pod_topology_labels;
 mod pods;
 pub(crate) mod policies;
@@ -83,6 +83,7 @@ pub(crate) struct Api {
     pub(crate) default_priorities: CompiledCache<PriorityClass>,
     pub(crate) reserved_networks: node_restriction::ReservedNetworks,
     pub(crate) annotation_warnings: OnceLock<unsupported_warnings::AnnotationWarnings>,
+    pub(crate) pod_security: OnceLock<pod_security::configuration::PodSecurityConfiguration>,
 }
 
 impl Api {
@@ -91,6 +92,7 @@ impl Api {
             allocators: Allocators::new(&state.config.service_cidrs, state.config.node_ports.clone()),
             quota_locks: KeyedLocks::default(),
             update_locks: KeyedLocks::default(),
+            pod_security: OnceLock::new(),
             webhooks: Webhooks::default(),
             policies: Policies::default(),
             default_priorities: CompiledCache::new("scheduling.k8s.io/priorityclasses"),

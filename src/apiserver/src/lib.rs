@@ -39,6 +39,8 @@ pub use access::authn::{
 pub use access::config::{Config, ServiceAccountConfig, StaticToken, TolerationSeconds};
 pub use access::external_auth;
 pub use admission::external_addresses::API_VIP_RECORD;
+#[doc(hidden)]
+pub use admission::pod_security::configuration::PodSecurityConfiguration;
 pub use admission::unsupported_warnings::AnnotationWarnings;
 pub use compat::*;
 pub use handler::aggregation::FRONT_PROXY;

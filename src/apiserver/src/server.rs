@@ -208,6 +208,12 @@ impl ApiServer {
         self.port.annotation_warnings.get_or_init(|| warnings);
     }
 
+    /// Sets the defaults and exemptions of Pod Security. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn configure_pod_security(&self, configuration: crate::PodSecurityConfiguration) {
+        self.port.pod_security.get_or_init(|| configuration);
+    }
+
     /// Redirects browsers that request `/` to this path, which ends with a slash. Other clients are unaffected.
     pub fn front_page(&self, path: &str) {
         self.port.front_page.store(Some(Arc::new(path.to_owned())));

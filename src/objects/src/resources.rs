@@ -178,6 +178,15 @@ impl QosClass {
     }
 }
 
+/// Whether the extended resource counts GPUs, or parts of them.
+#[doc(hidden)]
+pub fn is_gpu(resource: &str) -> bool {
+    const NAMES: [&str; 5] =
+        ["nvidia.com/gpu", "nvidia.com/gpu.shared", "amd.com/gpu", "gpu.intel.com/i915", "gpu.intel.com/xe"];
+
+    NAMES.contains(&resource) || resource.starts_with("nvidia.com/mig-")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

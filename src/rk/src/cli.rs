@@ -8,6 +8,7 @@ pub(crate) mod backups;
 pub(crate) mod certificates;
 pub(crate) mod check;
 mod completion;
+pub(crate) mod component_files;
 pub(crate) mod confirmation;
 pub(crate) mod crictl;
 pub(crate) mod dashboard;
@@ -73,7 +74,7 @@ pub(crate) enum Command {
     Agent(Box<agent::AgentArgs>),
     /// Check the cluster's health and suggest fixes
     Status(status::StatusArgs),
-    /// Chart the resource usage of nodes and pods over the last days
+    /// Chart the resource usage of nodes, pods and namespaces over the last days
     Top(top::TopArgs),
     /// Run the built-in kubectl (a symlink named kubectl does the same)
     #[command(disable_help_flag = true)]
@@ -85,7 +86,7 @@ pub(crate) enum Command {
     Check(check::CheckArgs),
     /// Print the dashboard's URL and a temporary administrator token
     Dashboard(dashboard::DashboardArgs),
-    /// Manage container images on this node
+    /// Manage container images on this node or on all nodes
     Images(images::ImagesArgs),
     /// Inspect pods, containers and logs on this node, without the API server
     Crictl(Box<crictl::CrictlArgs>),

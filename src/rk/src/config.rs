@@ -7,6 +7,7 @@ pub(crate) mod api_vip;
 mod audit;
 pub(crate) mod auth_config;
 pub(crate) mod cluster;
+mod component_files;
 mod encryption;
 pub(crate) mod file;
 pub(crate) mod ip_families;

@@ -25,6 +25,7 @@ mod pod_shape;
 mod preempt;
 mod queue;
 mod run;
+mod scoring_strategy;
 mod state;
 mod volume_binding;
 mod volumes;
@@ -33,6 +34,10 @@ mod work_count;
 pub use compat::*;
 pub use metrics::Metrics;
 pub use run::run;
+#[doc(hidden)]
+pub use run::run_with_strategy;
+#[doc(hidden)]
+pub use scoring_strategy::ScoringStrategy;
 
 /// Settings of the scheduler.
 #[derive(Debug, Clone)]

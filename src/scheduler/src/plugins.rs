@@ -3,6 +3,7 @@
 //! Filter reasons match upstream word for word, because clients and users read them in FailedScheduling events.
 
 mod devices;
+mod gpu_packing;
 mod groups;
 mod interpod;
 mod nodes;
@@ -161,15 +162,32 @@ impl<'a> CycleState<'a> {
         let interpod = interpod::InterPodScore::new(self.pod, self.cluster);
         let spread = spread::SpreadScore::new(self.pod, self.cluster);
         let per_node = |score: &dyn Fn(&NodeInfo) -> i64| nodes.iter().map(|node| score(node)).collect::<Vec<_>>();
-        let weighted = [
-            (per_node(&|node| nodes::least_allocated(self.pod, node)), 1),
-            (per_node(&|node| nodes::balanced(self.pod, node)), 1),
-            (nodes::image_locality(self.pod, nodes), 1),
+        let mut weighted = vec![
             (normalized(per_node(&|node| nodes::preferred_affinity(self.pod, node)), false), 2),
             (normalized(per_node(&|node| nodes::intolerable_preferences(self.pod, node)), true), 3),
             (min_max_normalized(per_node(&|node| interpod.score(node))), 2),
-            (normalized(per_node(&|node| spread.score(node)), true), 2),
         ];
+
+        let strategy = self.cluster.scoring_strategy.as_ref();
+        let packing = if strategy.is_none() { gpu_packing::scores(self.pod, nodes) } else { None };
+        let constraints = self.pod.spec().and_then(|spec| spec.topology_spread_constraints.as_ref());
+        if packing.is_none() || constraints.is_some_and(|constraints| !constraints.is_empty()) {
+            weighted.push((normalized(per_node(&|node| spread.score(node)), true), 2));
+        }
+
+        let fit = |node: &NodeInfo| match strategy {
+            Some(strategy) => strategy.score(self.pod, node),
+            None => nodes::least_allocated(self.pod, node),
+        };
+        match packing {
+            Some(scores) => weighted.push((scores, 1)),
+            None => weighted.extend([
+                (per_node(&fit), 1),
+                (per_node(&|node| nodes::balanced(self.pod, node)), 1),
+                (nodes::image_locality(self.pod, nodes), 1),
+            ]),
+        }
+
         let mut totals = vec![0; nodes.len()];
         for (scores, weight) in weighted {
             totals.iter_mut().zip(scores).for_each(|(total, score)| *total += score * weight);

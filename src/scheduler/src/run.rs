@@ -44,7 +44,21 @@ const NEW_NODE_AGE: SignedDuration = SignedDuration::from_secs(600);
 
 /// Runs until `stop`. Waits for the informers first, so that existing pods are accounted for.
 pub async fn run(client: Client, informers: Informers, config: Config, stop: CancellationToken) {
-    let (scheduler, outcomes) = Scheduler::new(client, &informers, config);
+    run_with_strategy(client, informers, config, None, stop).await;
+}
+
+/// Like [`run`]. A strategy replaces the default scores for resources.
+#[doc(hidden)]
+pub async fn run_with_strategy(
+    client: Client,
+    informers: Informers,
+    config: Config,
+    strategy: Option<crate::ScoringStrategy>,
+    stop: CancellationToken,
+) {
+    let (mut scheduler, outcomes) = Scheduler::new(client, &informers, config);
+    scheduler.cluster.scoring_strategy = strategy;
+
     stop.run_until_cancelled(Box::pin(scheduler.run(informers, outcomes))).await;
 }
 

@@ -180,6 +180,7 @@ pub(crate) struct Cluster {
     pub(crate) attachments: HashMap<String, HashMap<String, Arc<VolumeAttachment>>>,
     pub(crate) assumed_volumes: AssumedVolumes,
     pub(crate) devices: DeviceCache,
+    pub(crate) scoring_strategy: Option<crate::ScoringStrategy>,
 }
 
 fn service_key(service: &Service) -> (String, String) {

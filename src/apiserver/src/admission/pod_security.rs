@@ -1,10 +1,11 @@
 //! The PodSecurity plugin: enforces the Pod Security Standards that namespace labels select.
 //!
 //! Each of three modes has its own standard. Violations of `enforce` are rejected, violations of `warn` return a
-//! warning (also for pod templates), and violations of `audit` go to the audit log. No user or namespace is exempt.
+//! warning (also for pod templates), and violations of `audit` go to the audit log.
 //! Called by [`super::validate`]. [`policy`] parses the labels and [`rules`] defines the standards; neither does I/O.
 
 mod baseline;
+pub(crate) mod configuration;
 mod policy;
 mod restricted;
 mod rules;
@@ -34,11 +35,16 @@ use crate::{
 
 /// Audit annotation keys.
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
+const EXEMPT: &str = "pod-security.kubernetes.io/exempt";
 const VIOLATED: &str = "pod-security.kubernetes.io/audit-violations";
 /// Time limit for checking a namespace's existing pods when its level is raised.
 const EXISTING_PODS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of pods to check before testing the deadline and yielding.
 const PODS_PER_BATCH: usize = 64;
+
+fn defaults(review: &AdmissionContext<'_>) -> NamespacePolicy {
+    review.api.pod_security.get().map(|configuration| configuration.defaults).unwrap_or_default()
+}
 
 /// The policy of the request's namespace, and any errors in its labels.
 async fn policy(review: &AdmissionContext<'_>) -> Result<(NamespacePolicy, Errors), Status> {
@@ -47,15 +53,15 @@ async fn policy(review: &AdmissionContext<'_>) -> Result<(NamespacePolicy, Error
         if entry.undecryptable {
             // The labels cannot be decrypted, so assume the strictest level.
             let strictest = ("pod-security.kubernetes.io/enforce".to_owned(), "restricted".to_owned());
-            return Ok(NamespacePolicy::from_labels(&[strictest].into()));
+            return Ok(defaults(review).with_labels(&[strictest].into()));
         }
-        return Ok(NamespacePolicy::from_lookup(&|key| entry.projection.labels.get(key)));
+        return Ok(defaults(review).with_lookup(&|key| entry.projection.labels.get(key)));
     }
     // The namespace may be too new for the cache, so read the store.
     let stored = store::read(review.api, &keys::object("namespaces", "", name)).await?;
     let stored = stored.ok_or_else(|| Status::internal(format!("failed to lookup namespace {}", quote(name))))?;
     let namespace: Namespace = serde_json::from_slice(&stored.value).map_err(Status::internal)?;
-    Ok(NamespacePolicy::from_labels(&namespace.metadata.labels.unwrap_or_default()))
+    Ok(defaults(review).with_labels(&namespace.metadata.labels.unwrap_or_default()))
 }
 
 /// Checks a new pod, or one whose containers change.
@@ -112,6 +118,12 @@ fn evaluate(
     metadata: &ObjectMeta,
     spec: &PodSpec,
 ) -> Result<(), Status> {
+    let configuration = review.api.pod_security.get();
+    if let Some(reason) = configuration.and_then(|all| all.exemption(review.scope.namespace, &review.user.name, spec)) {
+        annotate(review, EXEMPT, || reason.to_owned());
+        return Ok(());
+    }
+
     let none = BTreeMap::new();
     let annotations = metadata.annotations.as_ref().unwrap_or(&none);
     let name = metadata.name.as_deref().unwrap_or_default();
@@ -139,9 +151,8 @@ pub(super) async fn namespace(review: &mut AdmissionContext<'_>, object: &Value)
     }
     let read = |namespace: &Value| -> (NamespacePolicy, Errors) {
         let labels = namespace.pointer("/metadata/labels").and_then(Value::as_object).into_iter().flatten();
-        NamespacePolicy::from_labels(
-            &labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect(),
-        )
+        defaults(review)
+            .with_labels(&labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect())
     };
     let (policy, errors) = read(object);
     let before = review.old.map(read);

@@ -62,6 +62,8 @@ pub(crate) fn schedule(args: &ServerArgs) -> anyhow::Result<BackupSchedule> {
         &args.node.token_file,
         &args.agent_token_file,
         &args.encryption.encryption_provider_config,
+        &args.component_files.admission_control_config_file,
+        &args.component_files.scheduler_config,
         &args.audit.audit_policy_file,
         &args.audit.audit_webhook_config_file,
         &args.sign_in.oidc_ca_file,

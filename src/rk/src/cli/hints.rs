@@ -178,7 +178,7 @@ mod tests {
             ("rk server --cluster-cdir=10.0.0.0/8", "`--cluster-cidr`"),
             ("rk token --ttl=1h create", "`rk token create`"),
             ("rk server --authorization-mode=Node,RBAC", "always enabled"),
-            ("rk server --admission-control-config-file=/psa.yaml", "Pod Security labels on namespaces"),
+            ("rk server --pod-security-admission-config-file=/psa.yaml", "admission-control-config-file"),
             ("rk snapshot --etcd-s3-bucket=b ls", "use s3-bucket"),
             ("rk snapshot save --s3-skip-ssl-verify", "s3-endpoint-ca"),
             ("rk certificate rotate --service=api-server", "all certificates"),

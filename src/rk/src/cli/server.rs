@@ -2,7 +2,7 @@
 
 use super::heading;
 use super::node_flags::NodeArgs;
-use super::{audit, authentication, encryption, snapshot};
+use super::{audit, authentication, component_files, encryption, snapshot};
 use crate::config::ip_families::{AddressPair, CidrPair};
 use anyhow::ensure;
 use clap::Args;
@@ -168,6 +168,8 @@ pub(crate) struct ServerArgs {
     pub(crate) sign_in: authentication::AuthenticationArgs,
     #[command(flatten)]
     pub(crate) encryption: encryption::EncryptionArgs,
+    #[command(flatten)]
+    pub(crate) component_files: component_files::ComponentFileArgs,
     #[command(flatten)]
     pub(crate) audit: audit::AuditArgs,
     #[command(flatten)]

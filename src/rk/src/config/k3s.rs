@@ -56,7 +56,9 @@ pub(super) fn translate_flag(
     }
     let given = match row.mapping {
         FlagMapping::Api => api(value, has),
-        mapping @ (FlagMapping::Controllers | FlagMapping::Component) => component(value, mapping),
+        mapping @ (FlagMapping::Controllers | FlagMapping::Scheduler | FlagMapping::Component) => {
+            component(value, mapping)
+        }
         mapping => translate_value(mapping, value),
     };
     Some(given.map(|words| words.into_iter().filter(|word| has(flag_of(word))).collect()))
@@ -67,7 +69,9 @@ pub(super) fn metrics_warning(name: &str, value: &str) -> Option<String> {
     let setting = flag_of(value);
     match row(name)?.mapping {
         FlagMapping::Metrics if value != "false" => Some(format!("ignoring {name}: {METRICS_ADVICE}")),
-        FlagMapping::Controllers | FlagMapping::Component if METRICS_SETTINGS.contains(&setting) => {
+        FlagMapping::Controllers | FlagMapping::Scheduler | FlagMapping::Component
+            if METRICS_SETTINGS.contains(&setting) =>
+        {
             Some(format!("ignoring {setting} in {name}: {METRICS_ADVICE}"))
         }
         _ => None,
@@ -104,6 +108,7 @@ fn translate_value(mapping: FlagMapping, value: &str) -> Result<Vec<String>, Str
         | FlagMapping::Refused(_)
         | FlagMapping::Api
         | FlagMapping::Controllers
+        | FlagMapping::Scheduler
         | FlagMapping::Component => {
             return Err(advice(mapping));
         }
@@ -129,6 +134,7 @@ fn component(setting: &str, mapping: FlagMapping) -> Result<Vec<String>, String>
     let (name, value) = setting.trim_start_matches('-').split_once('=').unwrap_or((flag_of(setting), ""));
     match name {
         "node-monitor-grace-period" if mapping == FlagMapping::Controllers => Ok(vec![format!("--{name}={value}")]),
+        "config" if mapping == FlagMapping::Scheduler => Ok(vec![format!("--scheduler-config={value}")]),
         _ if name == "profiling" || METRICS_SETTINGS.contains(&name) => Ok(Vec::new()),
         _ => Err(format!("{name}: {}", advice(mapping))),
     }
@@ -146,6 +152,7 @@ fn advice(mapping: FlagMapping) -> String {
         FlagMapping::Controllers => {
             "node-monitor-grace-period is the only supported controller setting: remove it".to_owned()
         }
+        FlagMapping::Scheduler => "config is the only supported scheduler setting: remove it".to_owned(),
         FlagMapping::Component => "this component has no settings: remove it".to_owned(),
         FlagMapping::Metrics => format!("{METRICS_ADVICE}: remove it"),
         FlagMapping::Needless => "it has no effect: remove it".to_owned(),
@@ -395,6 +402,7 @@ mod tests {
         }
         assert_eq!(metrics_warning("etcd-expose-metrics", "false"), None);
         assert_eq!(metrics_warning("kube-apiserver-arg", "bind-address=0.0.0.0"), None);
-        assert!(words("--kube-scheduler-arg=config=/scheduler.yaml").is_err());
+        assert!(format!("{:?}", words("--kube-scheduler-arg=config=/s.yaml")).contains("--scheduler-config=/s.yaml"));
+        assert!(words("--kube-scheduler-arg=leader-elect=false").is_err());
     }
 }

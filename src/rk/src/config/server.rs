@@ -72,6 +72,7 @@ pub(crate) struct ServerConfig {
     pub(crate) backups: backup::repository::BackupSchedule,
     pub(crate) sign_in: super::auth_config::AuthSettings,
     pub(crate) encryption: apiserver::EncryptionConfiguration,
+    pub(crate) component_files: super::component_files::ComponentFiles,
     /// `None` without an audit log.
     pub(crate) audit: Option<apiserver::AuditSettings>,
     pub(crate) waits: TimeoutArgs,
@@ -178,6 +179,7 @@ impl ServerConfig {
             backups: _,
             sign_in,
             encryption,
+            component_files,
             audit,
             waits,
             disable,
@@ -234,6 +236,7 @@ impl ServerConfig {
             backups,
             sign_in: super::auth_config::AuthSettings::resolve(sign_in)?,
             encryption: super::encryption::resolve(encryption)?,
+            component_files: super::component_files::resolve(&component_files)?,
             audit: audit::resolve(audit, &node.data_dir)?,
             waits,
             helm_image: crate::addons::helm_charts::resolve(&disable, helm_job_image),

@@ -9,29 +9,31 @@ use objects::field::{Errors, Path};
 const PREFIX: &str = "pod-security.kubernetes.io/";
 
 /// A Pod Security level. Each level includes the restrictions of the previous one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) enum Level {
+    #[default]
     Privileged,
     Baseline,
     Restricted,
 }
 
 /// The Kubernetes version of the checks: `v1.<minor>`, or the latest that this server knows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Version {
     Minor(u32),
+    #[default]
     Latest,
 }
 
 /// A level at a specific version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Standard {
     pub(super) level: Level,
     pub(super) version: Version,
 }
 
 /// The standards of a namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct NamespacePolicy {
     /// Violating pods are rejected.
     pub(super) enforce: Standard,
@@ -98,30 +100,55 @@ fn read<'l, T>(
 }
 
 impl NamespacePolicy {
-    /// Parses the labels. Always returns a policy, even if they are invalid.
-    pub(super) fn from_labels(labels: &BTreeMap<String, String>) -> (NamespacePolicy, Errors) {
-        NamespacePolicy::from_lookup(&|key| labels.get(key).map(String::as_str))
+    /// Parses the `defaults` of a PodSecurityConfiguration.
+    pub(super) fn from_defaults(defaults: &BTreeMap<String, String>) -> Result<NamespacePolicy, String> {
+        let mut policy = NamespacePolicy::default();
+        for (key, text) in defaults.iter().filter(|(_, text)| !text.is_empty()) {
+            let invalid = |reason| format!("defaults.{key} {reason}");
+            let standard = match key.strip_suffix("-version").unwrap_or(key) {
+                "enforce" => &mut policy.enforce,
+                "audit" => &mut policy.audit,
+                "warn" => &mut policy.warn,
+                _ => return Err(invalid("is not a known setting")),
+            };
+
+            if key.ends_with("-version") {
+                standard.version = Version::parse(text).map_err(invalid)?;
+            } else {
+                standard.level = Level::parse(text).map_err(invalid)?;
+            }
+        }
+        Ok(policy)
     }
 
-    /// Like [`from_labels`](Self::from_labels), with a function that returns a label's value.
-    pub(super) fn from_lookup<'l>(label: &dyn Fn(&str) -> Option<&'l str>) -> (NamespacePolicy, Errors) {
+    /// Overrides these defaults with the labels. Always returns a policy, even if they are invalid.
+    pub(super) fn with_labels(self, labels: &BTreeMap<String, String>) -> (NamespacePolicy, Errors) {
+        self.with_lookup(&|key| labels.get(key).map(String::as_str))
+    }
+
+    /// Like [`Self::with_labels`], with a function that returns a label's value.
+    pub(super) fn with_lookup<'l>(self, label: &dyn Fn(&str) -> Option<&'l str>) -> (NamespacePolicy, Errors) {
         let mut errors = Errors::default();
         let mut mode = |name: &str| {
             let level = read(label, name, Level::parse, &mut errors);
             (level, read(label, &[name, "-version"].concat(), Version::parse, &mut errors))
         };
         let (enforce, audit, warn) = (mode("enforce"), mode("audit"), mode("warn"));
-        let standard = |(level, version): (ParsedLabel<Level>, ParsedLabel<Version>), not_understood| Standard {
-            level: level.map_or(Level::Privileged, |level| level.unwrap_or(not_understood)),
-            version: version.and_then(Result::ok).unwrap_or(Version::Latest),
+        let standard = |(level, version): (ParsedLabel<Level>, ParsedLabel<Version>),
+                        default: Standard,
+                        not_understood| Standard {
+            level: level.map_or(default.level, |level| level.unwrap_or(not_understood)),
+            version: version.map_or(default.version, Result::unwrap_or_default),
         };
         let mut policy = NamespacePolicy {
-            enforce: standard(enforce, Level::Restricted),
-            audit: standard(audit, Level::Privileged),
-            warn: standard(warn, Level::Privileged),
+            enforce: standard(enforce, self.enforce, Level::Restricted),
+            audit: standard(audit, self.audit, Level::Privileged),
+            warn: standard(warn, self.warn, Level::Privileged),
         };
         // By default, `warn` follows `enforce`, so that users are warned about templates whose pods will be rejected.
-        if let (Some(Ok(level)), None) = (enforce.0, warn.0) {
+        if let (Some(Ok(level)), None) = (enforce.0, warn.0)
+            && level > policy.warn.level
+        {
             policy.warn.level = level;
             if warn.1.is_none() {
                 policy.warn.version = policy.enforce.version;
@@ -148,7 +175,7 @@ mod tests {
     /// The three standards and the errors.
     fn read(labels: &[(&str, &str)]) -> (String, String) {
         let labels = labels.iter().map(|(name, value)| (format!("{PREFIX}{name}"), (*value).to_owned())).collect();
-        let (NamespacePolicy { enforce, audit, warn }, errors) = NamespacePolicy::from_labels(&labels);
+        let (NamespacePolicy { enforce, audit, warn }, errors) = NamespacePolicy::default().with_labels(&labels);
         let errors: Vec<String> = errors.as_slice().iter().map(ToString::to_string).collect();
         (format!("{enforce} {audit} {warn}"), errors.join("; "))
     }

@@ -19,6 +19,8 @@ pub(super) enum FlagMapping {
     Api,
     /// Settings of the controllers, each `name=value`.
     Controllers,
+    /// Settings of the scheduler, each `name=value`.
+    Scheduler,
     /// Settings of another component.
     Component,
     /// Accepted and ignored, because rk does this anyway.
@@ -32,7 +34,8 @@ pub(super) enum FlagMapping {
 }
 
 use FlagMapping::{
-    Api, Component, Controllers, Is, Kubelet, Means, Metrics, Needless, Only, Refused, Registry, Schedule, Words,
+    Api, Component, Controllers, Is, Kubelet, Means, Metrics, Needless, Only, Refused, Registry, Schedule, Scheduler,
+    Words,
 };
 
 #[derive(Debug, Clone, Copy)]
@@ -107,7 +110,7 @@ pub(super) const K3S_FLAGS: &[K3sFlag] = &[
     value("etcd-arg", Component),
     value("helm-controller-arg", Component),
     value("kube-controller-manager-arg", Controllers),
-    value("kube-scheduler-arg", Component),
+    value("kube-scheduler-arg", Scheduler),
     value("kube-controller-arg", Controllers),
     value("kube-cloud-controller-manager-arg", Component),
     value("kube-cloud-controller-arg", Component),
@@ -184,8 +187,7 @@ pub(super) const API: &[(&str, FlagMapping)] = &[
     ),
     ("enable-admission-plugins", Only(ADMISSION, "all supported admission plugins are always enabled: remove it")),
     ("disable-admission-plugins", Refused("admission plugins cannot be disabled: remove it")),
-    ("admission-control-config-file", LABELS),
-    ("pod-security-admission-config-file", LABELS),
+    ("pod-security-admission-config-file", Is("admission-control-config-file")),
     (
         "token-auth-file",
         Refused("static token files are not supported; create a ServiceAccount token with `kubectl create token`"),
@@ -198,9 +200,6 @@ pub(super) const API: &[(&str, FlagMapping)] = &[
     ("audit-webhook-mode", Only(&["batch"], "the audit log is always JSON and written asynchronously: remove it")),
     ("encryption-provider-config-automatic-reload", Refused("changes to the file apply after a restart: remove it")),
 ];
-
-const LABELS: FlagMapping =
-    Refused("use Pod Security labels on namespaces, such as pod-security.kubernetes.io/enforce=restricted: remove it");
 
 /// Upstream admission plugins that are always enabled.
 const ADMISSION: &[&str] = &[

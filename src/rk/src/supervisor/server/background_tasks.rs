@@ -31,6 +31,7 @@ impl Server {
         self.api.extend_metrics(|registry| controllers::Metrics::register_informers(registry, &self.informers));
         let scheduler = self.client(&Identity::new("system:kube-scheduler", &[]));
         let scheduling = scheduler::Config::default();
+        let strategy = config.component_files.scoring_strategy.clone();
         self.api.extend_metrics(|registry| scheduling.metrics.register(registry));
         self.api.extend_metrics(|registry| registry.register_collector(Box::new(super::heap_metrics::HeapMetrics)));
         let (informers, watched) = (self.informers.clone(), self.informers.clone());
@@ -71,8 +72,15 @@ impl Server {
             }),
             candidate.run(leader_election::SCHEDULER, config.timings.election, scheduler.clone(), move |leading| {
                 let (scheduler, informers, scheduling) = (scheduler.clone(), informers.borrowed(), scheduling.clone());
+                let strategy = strategy.clone();
                 run_with_restart("scheduler", move || {
-                    scheduler::run(scheduler.clone(), informers.clone(), scheduling.clone(), leading.clone())
+                    scheduler::run_with_strategy(
+                        scheduler.clone(),
+                        informers.clone(),
+                        scheduling.clone(),
+                        strategy.clone(),
+                        leading.clone(),
+                    )
                 })
             }),
             // Runs on the node's runtime, because it parses arbitrary user files.

@@ -102,6 +102,7 @@ impl Server {
         api.limits.crowd = Some(crowd.handle());
         let api = ApiServer::encrypting(api, encryption).context("cannot start the API server")?;
         api.set_annotation_warnings(ingress::warnings::annotation_warnings);
+        api.configure_pod_security(config.component_files.pod_security.clone());
         auth_config::start(&config.sign_in, &api)?;
         if !addons::is_enabled(&config.disable, addons::METRICS_SERVER) {
             api.omit_metrics_api_services();
