@@ -227,9 +227,9 @@ mod tests {
         block.put(
             0,
             SeriesOwner::default(),
-            &[Some(1_500_000_000), Some(3 << 30), None, Some(0), None, None, Some(9 << 30)],
+            &[Some(1_500_000_000), Some(3 << 30), None, Some(0), None, None, Some(9 << 30), None, None],
         );
-        block.put(2, pod("web"), &[Some(5), None, Some(u64::MAX), None, None, None, None]);
+        block.put(2, pod("web"), &[Some(5), None, Some(u64::MAX), None, None, None, None, None, None]);
         block
     }
 
@@ -278,8 +278,17 @@ mod tests {
         for index in 0..15 {
             for pod_index in 0..50_u64 {
                 let wave = (to_u64(index) * 7 + pod_index * 13) % 11;
-                let row =
-                    [Some(2_000_000 + wave * 90_000), Some(60 << 20), Some(900 + wave * 40), Some(0), None, None, None];
+                let row = [
+                    Some(2_000_000 + wave * 90_000),
+                    Some(60 << 20),
+                    Some(900 + wave * 40),
+                    Some(0),
+                    None,
+                    None,
+                    None,
+                    None,
+                    None,
+                ];
                 block.put(index, pod(&format!("app-{pod_index}")), &row);
             }
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::block::{Columns, HistoryBlock, MAX_OWNERS, SeriesOwner};
-use super::series::{METRIC_COUNT, UsageMetric, pack, unpack};
+use super::series::{Aggregation, METRIC_COUNT, UsageMetric, pack, unpack};
 
 /// The aggregate of one metric in one step.
 #[derive(Clone, Copy, Debug, Default)]
@@ -14,12 +14,12 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    fn add(&mut self, figure: u64, is_gauge: bool) {
-        if is_gauge {
-            *self = Bucket { sum: self.sum.max(figure), count: 1 };
-        } else {
-            *self = Bucket { sum: self.sum.saturating_add(figure), count: self.count + 1 };
-        }
+    fn add(&mut self, value: u64, aggregation: Aggregation) {
+        *self = match aggregation {
+            Aggregation::Mean => Bucket { sum: self.sum.saturating_add(value), count: self.count + 1 },
+            Aggregation::Maximum => Bucket { sum: self.sum.max(value), count: 1 },
+            Aggregation::Sum => Bucket { sum: self.sum.saturating_add(value), count: 1 },
+        };
     }
 
     pub(super) fn value(&self) -> Option<u64> {
@@ -61,7 +61,9 @@ impl Downsampler {
         for (owner, columns) in block.owners.iter().filter(|(owner, _)| wanted(owner)) {
             if self.owners.len() >= MAX_OWNERS && !self.owners.contains_key(owner) {
                 self.is_full = true;
-                continue;
+                if columns[UsageMetric::GpuAllocated as usize].is_empty() || !self.drop_pod_without_gpu() {
+                    continue;
+                }
             }
             let mut all = self.owners.remove(owner).unwrap_or_default();
             for ((figure, column), cells) in UsageMetric::ALL.into_iter().zip(columns).zip(&mut all) {
@@ -71,6 +73,14 @@ impl Downsampler {
         }
     }
 
+    /// Many short pods must not hide the GPU time of others. Returns whether there was such a pod.
+    fn drop_pod_without_gpu(&mut self) -> bool {
+        let mut pods = self.owners.iter().filter(|(owner, _)| !owner.is_node());
+        let found = pods.find(|(_, cells)| cells[UsageMetric::GpuAllocated as usize].is_empty());
+
+        found.map(|(owner, _)| owner.clone()).is_some_and(|owner| self.owners.remove(&owner).is_some())
+    }
+
     fn fill(&self, cells: &mut Vec<Bucket>, figure: UsageMetric, column: &[u16], block: &HistoryBlock) {
         let times = (0..).map(|index| block.start + index * block.step);
         for (start, value) in times.zip(column).filter_map(|(start, code)| Some((start, unpack(*code)?))) {
@@ -78,8 +88,13 @@ impl Downsampler {
             if !buckets.is_empty() {
                 cells.resize(self.steps, Bucket::default());
             }
-            for cell in cells.get_mut(buckets).into_iter().flatten() {
-                cell.add(value, figure.is_gauge());
+
+            let is_divided = figure.aggregation() == Aggregation::Sum && block.step > self.step;
+            for (index, cell) in buckets.clone().zip(cells.get_mut(buckets).into_iter().flatten()) {
+                let cell_start = self.from + self.step * index as u64;
+                let overlap = (cell_start + self.step).min(start + block.step).saturating_sub(cell_start.max(start));
+                let part = if is_divided { value.saturating_mul(overlap) / block.step } else { value };
+                cell.add(part, figure.aggregation());
             }
         }
     }
@@ -111,7 +126,7 @@ mod tests {
     fn minutes(start: u64, cpu: &[u64]) -> HistoryBlock {
         let mut block = HistoryBlock { start, step: 60, ..HistoryBlock::default() };
         for (index, cpu) in cpu.iter().enumerate() {
-            let row = [Some(*cpu), Some(*cpu), None, None, None, None, None];
+            let row = [Some(*cpu), Some(*cpu), None, None, None, None, None, None, None];
             block.put(index, SeriesOwner::default(), &row);
         }
         block
@@ -146,5 +161,25 @@ mod tests {
         grid.add(&minutes(600, &[1]), |owner| !owner.is_node());
         assert!(grid.owners.is_empty());
         assert!(grid.covers(&minutes(600, &[1, 1])) && !grid.covers(&minutes(600, &[1, 1, 1])));
+    }
+
+    #[test]
+    fn gpu_time_keeps_its_total_at_any_step_and_among_many_pods() {
+        let pod = |name: String| SeriesOwner { namespace: "lab".to_owned(), name };
+        let row = |metric: UsageMetric| std::array::from_fn(|index| (index == metric as usize).then_some(120));
+
+        let mut crowd = HistoryBlock { step: 120, ..HistoryBlock::default() };
+        let mut training = crowd.clone();
+        (0..MAX_OWNERS).for_each(|number| crowd.put(0, pod(number.to_string()), &row(UsageMetric::Cpu)));
+        (0..3).for_each(|index| training.put(index, pod("train".to_owned()), &row(UsageMetric::GpuAllocated)));
+
+        for step in [60, 90, 120, 3600] {
+            let mut grid = Downsampler::new(0, step, 10);
+            grid.add(&crowd, |_| true);
+            grid.add(&training, |_| true);
+
+            let cells = &grid.owners[&pod("train".to_owned())][UsageMetric::GpuAllocated as usize];
+            assert_eq!(cells.iter().filter_map(Bucket::value).sum::<u64>(), 360, "{step}");
+        }
     }
 }

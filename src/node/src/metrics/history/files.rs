@@ -211,7 +211,7 @@ mod tests {
     fn quarter(start: u64) -> HistoryBlock {
         let mut block = HistoryBlock { start, step: 60, ..HistoryBlock::default() };
         for index in 0..15 {
-            block.put(index, SeriesOwner::default(), &[Some(1000), None, None, None, None, None, None]);
+            block.put(index, SeriesOwner::default(), &[Some(1000), None, None, None, None, None, None, None, None]);
         }
         block
     }

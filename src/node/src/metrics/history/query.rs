@@ -119,7 +119,7 @@ mod tests {
         for index in 0..15 {
             for (namespace, name) in [("", ""), ("shop", "web"), ("other", "web")] {
                 let owner = SeriesOwner { namespace: namespace.into(), name: name.into() };
-                block.put(index, owner, &[Some(cpu), None, None, None, None, None, None]);
+                block.put(index, owner, &[Some(cpu), None, None, None, None, None, None, None, None]);
             }
         }
         block

@@ -7,6 +7,7 @@ use runtime::{PodStats, PodStatus, block_in_place};
 
 use super::block::SeriesOwner;
 use super::disk_and_nic_io;
+use super::recorder::STEP_SECS;
 use super::series::SampleRow;
 use crate::GpuUse;
 use crate::http::backend::Host;
@@ -58,13 +59,17 @@ impl Sampler {
         let memory = Some(machine.memory.saturating_sub(machine.memory_available));
         let storage = machine.disk.map(|disk| disk.capacity.saturating_sub(disk.available));
         let (gpu, gpu_memory) = load(gpus.iter());
-        rows.push((SeriesOwner::default(), [cpu, memory, network, disk, gpu, gpu_memory, storage]));
+        rows.push((SeriesOwner::default(), [cpu, memory, network, disk, gpu, gpu_memory, storage, None, None]));
         for pod in host.running() {
             let Some(stats) = host.pod_usage(pod.spec.id.as_str()) else { continue };
             let [cpu, network, disk] = rates(pod.spec.id.as_str(), pod_counters(&pod, &stats));
             let (gpu, gpu_memory) = load(gpus.iter().filter(|gpu| is_allocated_to(gpu, &pod)));
+            let (allocated, idle) = gpu_seconds(gpus.iter().filter(|gpu| is_allocated_to(gpu, &pod)));
             let owner = SeriesOwner { namespace: pod.spec.namespace.clone(), name: pod.spec.name.clone() };
-            rows.push((owner, [cpu, Some(stats.memory.working_set), network, disk, gpu, gpu_memory, None]));
+            rows.push((
+                owner,
+                [cpu, Some(stats.memory.working_set), network, disk, gpu, gpu_memory, None, allocated, idle],
+            ));
         }
         self.previous = counters;
         rows
@@ -94,6 +99,18 @@ fn load<'a>(gpus: impl Iterator<Item = &'a GpuUse>) -> (Option<u64>, Option<u64>
     (sum(|gpu| gpu.utilization_percent), sum(|gpu| gpu.memory_used_bytes))
 }
 
+/// A pod's allocated and idle GPU time in one step. Pods that share a GPU get equal parts. A GPU that does not report its
+/// utilization is not idle.
+fn gpu_seconds<'a>(gpus: impl Iterator<Item = &'a GpuUse> + Clone) -> (Option<u64>, Option<u64>) {
+    let part = |gpu: &GpuUse| {
+        let pods: BTreeSet<_> = gpu.holders.iter().map(|holder| (&holder.namespace, &holder.pod)).collect();
+        STEP_SECS.div_ceil(pods.len().max(1) as u64)
+    };
+    let idle_part = |gpu: &GpuUse| Some(if gpu.utilization_percent? == 0 { part(gpu) } else { 0 });
+
+    (gpus.clone().map(part).reduce(u64::saturating_add), gpus.filter_map(idle_part).reduce(u64::saturating_add))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,5 +120,17 @@ mod tests {
         let gpu = |uuid: &str, busy| GpuUse { uuid: uuid.into(), utilization_percent: busy, ..GpuUse::default() };
         assert_eq!(load([gpu("a", Some(90)), gpu("b", Some(20)), gpu("c", None)].iter()), (Some(110), None));
         assert_eq!(load([].iter()), (None, None));
+    }
+
+    #[test]
+    fn pods_share_the_time_of_a_gpu() {
+        let gpu = |utilization_percent, pods: &[&str]| {
+            let holder = |pod: &&str| crate::GpuHolder { pod: (*pod).to_owned(), ..Default::default() };
+            GpuUse { utilization_percent, holders: pods.iter().map(holder).collect(), ..GpuUse::default() }
+        };
+
+        assert_eq!(gpu_seconds([gpu(Some(90), &["a", "a"]), gpu(Some(0), &["a", "b"])].iter()), (Some(90), Some(30)));
+        assert_eq!(gpu_seconds([gpu(None, &["a"])].iter()), (Some(60), None));
+        assert_eq!(gpu_seconds([].iter()), (None, None));
     }
 }

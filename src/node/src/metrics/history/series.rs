@@ -1,7 +1,7 @@
 //! The metrics that the history records, and their compact encoding: seven significant bits and an exponent. A value
 //! that hardly changes takes one byte, and the error is at most 1 %. Pure.
 
-pub(super) const METRIC_COUNT: usize = 7;
+pub(super) const METRIC_COUNT: usize = 9;
 
 /// The order is part of the file format: add new metrics at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,14 +13,25 @@ pub(super) enum UsageMetric {
     Gpu,
     GpuMemory,
     Storage,
+    GpuAllocated,
+    GpuIdle,
 }
 
 /// The values of the node or a pod at one step.
 pub(super) type SampleRow = [Option<u64>; METRIC_COUNT];
 
 impl UsageMetric {
-    pub(super) const ALL: [UsageMetric; METRIC_COUNT] =
-        [Self::Cpu, Self::Memory, Self::Network, Self::Disk, Self::Gpu, Self::GpuMemory, Self::Storage];
+    pub(super) const ALL: [UsageMetric; METRIC_COUNT] = [
+        Self::Cpu,
+        Self::Memory,
+        Self::Network,
+        Self::Disk,
+        Self::Gpu,
+        Self::GpuMemory,
+        Self::Storage,
+        Self::GpuAllocated,
+        Self::GpuIdle,
+    ];
 
     /// The metric's name in the API, including its unit.
     pub(super) fn name(self) -> &'static str {
@@ -32,13 +43,26 @@ impl UsageMetric {
             Self::Gpu => "gpuPercent",
             Self::GpuMemory => "gpuMemoryBytes",
             Self::Storage => "storageBytes",
+            Self::GpuAllocated => "gpuAllocatedSeconds",
+            Self::GpuIdle => "gpuIdleSeconds",
         }
     }
 
-    /// Gauges are downsampled to their maximum. The other metrics are rates, and are averaged.
-    pub(super) fn is_gauge(self) -> bool {
-        matches!(self, Self::Memory | Self::GpuMemory | Self::Storage)
+    pub(super) fn aggregation(self) -> Aggregation {
+        match self {
+            Self::Cpu | Self::Network | Self::Disk | Self::Gpu => Aggregation::Mean,
+            Self::Memory | Self::GpuMemory | Self::Storage => Aggregation::Maximum,
+            Self::GpuAllocated | Self::GpuIdle => Aggregation::Sum,
+        }
     }
+}
+
+/// How the values of several steps become one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Aggregation {
+    Mean,
+    Maximum,
+    Sum,
 }
 
 /// 0 encodes an unknown value.
