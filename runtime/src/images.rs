@@ -35,6 +35,7 @@ mod registries;
 pub(crate) mod registry;
 mod sniff;
 mod store;
+mod transfer_status;
 mod unpack;
 
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,10 @@ use std::time::Duration;
 pub use access::{ANONYMOUS_MARK, PRELOADED_MARK, Requester};
 pub use archive_dir::open_archive;
 pub(crate) use archive_limits::DiskBudget;
+#[doc(hidden)]
+pub use import::staged::StagedArchive;
+#[doc(hidden)]
+pub use manifest::ImageUse;
 pub use peer_registry::{
     ARCHITECTURE_HEADER, MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart, serves_architecture,
 };
@@ -56,6 +61,8 @@ pub use reference::{ImageRef, ParseRefError};
 pub use registries::{Identity, RegistriesConfig, Rewrite};
 pub(crate) use store::{LayerLease, LayerName};
 use store::{Store, StoredImage};
+#[doc(hidden)]
+pub use transfer_status::{TransferStatus, decimal_size};
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -301,7 +308,8 @@ impl Images {
         auth: &Auth,
         on_progress: impl Fn(Progress) + Send + Sync,
     ) -> Result<ImageRecord, ImageError> {
-        let requester = Requester { marks, may_use: &|image| image.is_public_or_granted_to(marks) };
+        let requester =
+            Requester { marks, may_use: &|image| image.is_public_or_granted_to(marks), usage: ImageUse::Container };
         self.puller.pull(requester, name, auth, &on_progress).await
     }
 
@@ -314,6 +322,18 @@ impl Images {
         auth: &Auth,
     ) -> Result<ImageRecord, ImageError> {
         self.puller.pull(requester, name, auth, &|_| ()).await
+    }
+
+    /// The progress of the running pull of this name, if it has one of these marks. An administrator has no marks.
+    #[doc(hidden)]
+    pub fn pull_status(&self, name: &ImageRef, marks: &[String]) -> Option<TransferStatus> {
+        self.puller.status(name, marks)
+    }
+
+    /// The paths of the layers that an import of this archive would read. The archive need not contain them. Blocks.
+    #[doc(hidden)]
+    pub fn missing_layers(&self, archive: impl Read) -> Result<Vec<PathBuf>, ImageError> {
+        import::missing_layers(&self.store, archive)
     }
 
     /// Imports a docker-archive or OCI-archive tar (uncompressed, gzip or zstd). The records have the archive's names.
@@ -458,6 +478,13 @@ impl Images {
     /// Returns an image for a new container, with its layer directories, topmost first.
     pub(crate) fn for_container(&self, name_or_id: &str) -> Result<(ImageRecord, Vec<LayerName>), ImageError> {
         let image = self.store.present(name_or_id)?;
+        // The image may have been pulled for an image volume.
+        if let Ok(bytes) = std::fs::read(self.store.blob_path(image.id))
+            && let Ok(config) = manifest::parse::<manifest::ConfigFile>(name_or_id, &bytes)
+        {
+            config.check_platform(name_or_id)?;
+        }
+
         let mut record = self.store.load(&image)?;
         record.config.remove_metadata();
 

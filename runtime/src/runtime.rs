@@ -240,6 +240,12 @@ impl Runtime {
         &self.inner.config.root
     }
 
+    /// The directory whose contents do not survive a reboot.
+    #[doc(hidden)]
+    pub fn state_dir(&self) -> &Path {
+        &self.inner.config.state
+    }
+
     /// Creates or updates a caller-managed cgroup, such as that of a QoS class. The path is absolute.
     pub fn ensure_cgroup(&self, path: &str, resources: &Resources) -> Result<()> {
         let cgroups = &self.inner.cgroups;

@@ -3,7 +3,7 @@
 //! For each repository, an image has *grants*: the marks of the credentials that the registry accepted. A repository
 //! without grants was added by an administrator, who imported, built or pulled the image. Upstream calls that preloaded.
 
-use super::{ImageRecord, ImageRef};
+use super::{ImageRecord, ImageRef, ImageUse};
 use std::collections::BTreeSet;
 
 /// The mark of a pull without pod credentials, which any pod on the node could repeat.
@@ -21,6 +21,7 @@ pub struct Requester<'a> {
     pub marks: &'a [String],
     /// Whether the requester may use a stored image, and therefore its layers. The record has no configuration.
     pub may_use: &'a (dyn Fn(&ImageRecord) -> bool + Sync),
+    pub usage: ImageUse,
 }
 
 impl ImageRecord {

@@ -3,6 +3,8 @@
 //! The manifest may come last, so all files are first extracted to a temporary directory. An archive can have both
 //! layouts (Docker 25 and later); Docker's manifest.json then takes precedence, because it has the full names.
 
+pub(super) mod staged;
+
 use super::archive_limits::{self, DiskBudget, HeaderLimit};
 use super::digest::{Digest, Hashing};
 use super::manifest::{self, Config, ConfigFile, Descriptor, DockerEntry, Document};
@@ -28,9 +30,38 @@ const MAX_NESTING: usize = 4;
 const MAX_TOTAL_CONFIG_BYTES: usize = 64 << 20;
 
 pub(super) fn import(store: &Arc<Store>, archive: impl Read) -> Result<Vec<ImageRecord>, ImageError> {
+    for_each_image(store, archive, &|contents, image| contents.add_image(store, image))
+}
+
+pub(super) fn missing_layers(store: &Store, archive: impl Read) -> Result<Vec<PathBuf>, ImageError> {
+    let lists = for_each_image(store, archive, &|_, image| {
+        let config = Config::parse(&image.description(), image.config.clone(), image.layers.len())?;
+        // Other nodes get the blobs of a shared image, and an unpacked layer cannot provide its blob.
+        if image.names.iter().any(|name| store.registries.shares(name.domain())) {
+            return Ok(image.layers);
+        }
+
+        Ok(layers_to_read(store, &config).into_iter().map(|index| image.layers[index].clone()).collect())
+    })?;
+
+    Ok(lists.concat())
+}
+
+/// An imported image is available to all pods. So the archive must have the content of every layer that they cannot use
+/// already, even if the store has that layer.
+fn layers_to_read(store: &Store, config: &Config) -> Vec<usize> {
+    let layers = LayerId::of_image(&config.diff_ids);
+    let public = store.usable_layers(&config.diff_ids, &|stored| stored.is_public_or_granted_to(&[]));
+
+    (0..layers.len()).filter(|index| *index >= public || !store.has_layer(layers[*index])).collect()
+}
+
+type Visitor<'a, T> = &'a dyn Fn(&Contents, ArchivedImage) -> Result<T, ImageError>;
+
+fn for_each_image<T>(store: &Store, archive: impl Read, visit: Visitor<'_, T>) -> Result<Vec<T>, ImageError> {
     let dir = store.temporary(&store.ingest_dir());
     fs::create_dir_all(&dir).map_err(ImageError::io(&dir))?;
-    let result = Contents::read(archive, &dir).and_then(|contents| contents.register(store));
+    let result = Contents::read(archive, &dir).and_then(|contents| contents.visit_images(visit));
     discard(&dir);
     result
 }
@@ -175,11 +206,13 @@ impl Contents {
         Ok(bytes)
     }
 
-    fn register(&self, store: &Arc<Store>) -> Result<Vec<ImageRecord>, ImageError> {
+    fn visit_images<T>(&self, visit: Visitor<'_, T>) -> Result<Vec<T>, ImageError> {
         if self.find(Path::new("manifest.json")).is_some() {
             let entries: Vec<DockerEntry> =
                 manifest::parse("manifest.json", &self.document(Path::new("manifest.json"))?)?;
-            return for_this_machine(self.best(&entries).into_iter().map(|entry| self.docker_image(store, entry)));
+            return for_this_machine(
+                self.best(&entries).into_iter().map(|entry| visit(self, self.docker_image(entry)?)),
+            );
         }
         if self.find(Path::new("index.json")).is_none() {
             return Err(ImageError::UnknownArchive("the input".into()));
@@ -194,7 +227,7 @@ impl Contents {
                 None => by_name.push((name, vec![descriptor])),
             }
         }
-        for_this_machine(by_name.iter().map(|(name, all)| self.oci_image(store, name.as_deref(), all)))
+        for_this_machine(by_name.iter().map(|(name, all)| visit(self, self.oci_image(name.as_deref(), all)?)))
     }
 
     /// Drops entries for which another with the same names has a better platform for this host.
@@ -213,7 +246,7 @@ impl Contents {
         ranked.iter().filter(|(rank, entry)| stays(*rank, &entry.repo_tags)).map(|(_, entry)| *entry).collect()
     }
 
-    fn docker_image(&self, store: &Arc<Store>, entry: &DockerEntry) -> Result<ImageRecord, ImageError> {
+    fn docker_image(&self, entry: &DockerEntry) -> Result<ArchivedImage, ImageError> {
         let mut names = Vec::new();
         for tag in &entry.repo_tags {
             names.extend(tag.parse::<ImageRef>()?.without_digest());
@@ -221,15 +254,10 @@ impl Contents {
 
         let config = self.document(Path::new(&entry.config))?;
         let layers = entry.layers.iter().map(PathBuf::from).collect();
-        self.image(store, ArchivedImage { config, layers, names, repo_digest: None, manifest: None })
+        Ok(ArchivedImage { config, layers, names, repo_digest: None, manifest: None })
     }
 
-    fn oci_image(
-        &self,
-        store: &Arc<Store>,
-        name: Option<&str>,
-        choices: &[Descriptor],
-    ) -> Result<ImageRecord, ImageError> {
+    fn oci_image(&self, name: Option<&str>, choices: &[Descriptor]) -> Result<ArchivedImage, ImageError> {
         let what = name.unwrap_or("index.json");
         let mut digest = match choices {
             [only] => only.digest()?,
@@ -258,7 +286,7 @@ impl Contents {
             repo_digest: name.map(|name| name.with_digest(digest)),
             manifest: Some(digest),
         };
-        self.image(store, image)
+        Ok(image)
     }
 
     /// Reads a document by its digest. The digest is verified here, because the entry may be a link to any other file.
@@ -273,8 +301,8 @@ impl Contents {
         Ok(bytes)
     }
 
-    fn image(&self, store: &Arc<Store>, image: ArchivedImage) -> Result<ImageRecord, ImageError> {
-        let what = image.names.first().map_or_else(|| "the image".to_owned(), ImageRef::to_string);
+    fn add_image(&self, store: &Arc<Store>, image: ArchivedImage) -> Result<ImageRecord, ImageError> {
+        let what = image.description();
         let config = Config::parse(&what, image.config, image.layers.len())?;
 
         self.config_bytes.set(self.config_bytes.get() + config.bytes().len());
@@ -283,15 +311,10 @@ impl Contents {
             return Err(ImageError::Malformed { what: "archive".into(), reason });
         }
 
-        // An imported image is available to all pods. So the archive must have the content of every layer that they
-        // cannot use already, even if the store has that layer.
         let layers = LayerId::of_image(&config.diff_ids);
         let _lease = Store::lease(store, &LayerName::of_image(&config.diff_ids));
-        let public = store.usable_layers(&config.diff_ids, &|stored| stored.is_public_or_granted_to(&[]));
-        for (index, path) in image.layers.iter().enumerate() {
-            if index >= public || !store.has_layer(layers[index]) {
-                store.add_layer(&layers, index, &self.open(path)?)?;
-            }
+        for index in layers_to_read(store, &config) {
+            store.add_layer(&layers, index, &self.open(&image.layers[index])?)?;
         }
 
         let mut shared = Vec::new();
@@ -335,10 +358,14 @@ struct ArchivedImage {
     manifest: Option<Digest>,
 }
 
+impl ArchivedImage {
+    fn description(&self) -> String {
+        self.names.first().map_or_else(|| "the image".to_owned(), ImageRef::to_string)
+    }
+}
+
 /// Skips images for other platforms, unless the archive has no others.
-fn for_this_machine(
-    images: impl Iterator<Item = Result<ImageRecord, ImageError>>,
-) -> Result<Vec<ImageRecord>, ImageError> {
+fn for_this_machine<T>(images: impl Iterator<Item = Result<T, ImageError>>) -> Result<Vec<T>, ImageError> {
     let (mut taken, mut foreign) = (Vec::new(), None);
     for image in images {
         match image {

@@ -30,12 +30,35 @@ const MAX_LISTED_PLATFORMS: usize = 10;
 pub(super) struct Descriptor {
     /// Parsed only when it is used, because an index may list other algorithms for other platforms.
     digest: String,
+    #[serde(deserialize_with = "null_is_empty")]
+    pub media_type: String,
     pub size: u64,
     pub platform: Option<Platform>,
     pub annotations: BTreeMap<String, String>,
 }
 
+/// What an image is pulled for.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImageUse {
+    Container,
+    /// An image volume can also be an OCI artifact, or an image of another platform.
+    Volume,
+}
+
 impl Descriptor {
+    /// Whether a manifest with this configuration is an artifact. Old versions of Docker wrote a generic media type.
+    pub(super) fn is_artifact_config(&self) -> bool {
+        const IMAGES: [&str; 4] = [
+            "application/vnd.oci.image.config.v1+json",
+            "application/vnd.docker.container.image.v1+json",
+            "application/octet-stream",
+            "",
+        ];
+
+        !IMAGES.contains(&self.media_type.as_str())
+    }
+
     pub(super) fn digest(&self) -> Result<Digest, ImageError> {
         self.digest.parse()
     }
@@ -123,9 +146,15 @@ pub(super) struct Config {
 impl Config {
     /// `what` names the image in errors, and `layers` is the number of layers in its manifest.
     pub(super) fn parse(what: &str, bytes: Vec<u8>, layers: usize) -> Result<Self, ImageError> {
+        Self::parse_for(ImageUse::Container, what, bytes, layers)
+    }
+
+    pub(super) fn parse_for(usage: ImageUse, what: &str, bytes: Vec<u8>, layers: usize) -> Result<Self, ImageError> {
         let malformed = |reason| ImageError::Malformed { what: what.to_owned(), reason };
         let file: ConfigFile = parse(&format!("the configuration of {what}"), &bytes)?;
-        file.check_platform(what)?;
+        if usage == ImageUse::Container {
+            file.check_platform(what)?;
+        }
 
         let listed = file.rootfs.diff_ids.len();
         if listed != layers {
@@ -232,7 +261,7 @@ impl ConfigFile {
     }
 
     /// Rejects an image for another platform. An image without a platform is accepted.
-    fn check_platform(&self, what: &str) -> Result<(), ImageError> {
+    pub(super) fn check_platform(&self, what: &str) -> Result<(), ImageError> {
         let platform = self.platform();
         let linux = platform.os.is_empty() || platform.os == "linux";
         if (linux && platform.architecture.is_empty()) || platform::rank(&platform).is_some() {
@@ -249,6 +278,18 @@ pub(super) fn choose<'a>(what: &str, manifests: &'a [Descriptor]) -> Result<&'a 
     let best = fitting.min_by_key(|(rank, _)| *rank).map(|(_, descriptor)| descriptor);
     best.or_else(|| manifests.first().filter(|only| manifests.len() == 1 && !declared(only)))
         .ok_or_else(|| platform_error(what, manifests.iter().filter_map(|d| d.platform.as_ref())))
+}
+
+/// Like [`choose`]. If no platform matches, a volume gets the first manifest that is not an attestation.
+pub(super) fn choose_for<'a>(
+    usage: ImageUse,
+    what: &str,
+    manifests: &'a [Descriptor],
+) -> Result<&'a Descriptor, ImageError> {
+    let is_content = |entry: &&Descriptor| !entry.annotations.contains_key("vnd.docker.reference.type");
+    let fallback = manifests.iter().find(is_content).filter(|_| usage == ImageUse::Volume);
+
+    choose(what, manifests).or_else(|error| fallback.ok_or(error))
 }
 
 /// Like [`choose`], for an archive that may contain only some of the platforms that its index lists.

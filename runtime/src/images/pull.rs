@@ -1,18 +1,21 @@
 //! Pulls an image: selects the endpoint, resolves the name ([`resolve`]), fetches the layers ([`layers`]) and records the
 //! image.
 
+mod artifact;
 mod layers;
 mod resolve;
 
 use self::layers::LayerFetcher;
-use self::resolve::{ResolvedImage, resolve};
+use self::resolve::{Resolved, ResolvedImage, resolve};
 use super::connect::TransportSecurity;
 use super::digest::Digest;
+use super::download::BlobRef;
 use super::endpoint::Endpoint;
 use super::manifest::MEDIA_TYPES;
 use super::peer_registry::Peers;
 use super::registry::{ATTEMPTS, Client, Session};
 use super::store::{Addition, LayerName, Store, StoredImage};
+use super::transfer_status::{PullMeter, TransferStatus};
 use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig, Requester};
 use http::HeaderValue;
 use parking_lot::Mutex;
@@ -30,7 +33,14 @@ pub(super) struct Puller {
     store: Arc<Store>,
     config: RegistriesConfig,
     client: Arc<Client>,
-    in_flight: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    in_flight: Mutex<HashMap<String, Weak<PullsOfName>>>,
+}
+
+/// The pulls of one name run one at a time.
+#[derive(Debug, Default)]
+struct PullsOfName {
+    turn: tokio::sync::Mutex<()>,
+    meter: Mutex<Option<PullMeter>>,
 }
 
 /// What one pull requests, and for whom.
@@ -39,9 +49,14 @@ struct Pull<'a> {
     requester: Requester<'a>,
     auth: &'a Auth,
     progress: mpsc::UnboundedSender<Progress>,
+    meter: &'a Mutex<Option<PullMeter>>,
 }
 
 impl Pull<'_> {
+    fn start_meter(&self, layers: impl Iterator<Item = BlobRef>) {
+        *self.meter.lock() = Some(PullMeter::new(self.requester.marks, layers));
+    }
+
     /// The names and grants that the image gets if the name resolves to this manifest.
     fn addition(&self, manifest: Digest) -> Addition {
         // The registry did not resolve the tag of `NAME:TAG@DIGEST`, so that tag is not recorded.
@@ -111,16 +126,22 @@ impl Puller {
         auth: &Auth,
         on_progress: &(impl Fn(Progress) + Send + Sync),
     ) -> Result<ImageRecord, ImageError> {
-        let turn = self.pull_lock(&name.to_string());
+        let pulls = self.pull_lock(&name.to_string());
         // A pull that waited here finds the layers present and only fetches the manifests.
-        let _guard = turn.lock().await;
+        let _guard = pulls.turn.lock().await;
+        *pulls.meter.lock() = None;
         let (progress, mut steps) = mpsc::unbounded_channel();
-        let pull = Pull { name, requester, auth, progress };
+        let pull = Pull { name, requester, auth, progress, meter: &pulls.meter };
         let mut work = std::pin::pin!(self.pull_from_anywhere(&pull));
         loop {
             tokio::select! {
                 biased;
-                Some(step) = steps.recv() => on_progress(step),
+                Some(step) = steps.recv() => {
+                    if let Some(meter) = pulls.meter.lock().as_mut() {
+                        meter.record(&step);
+                    }
+                    on_progress(step);
+                }
                 result = &mut work => {
                     while let Ok(step) = steps.try_recv() {
                         on_progress(step);
@@ -129,6 +150,14 @@ impl Puller {
                 }
             }
         }
+    }
+
+    pub(super) fn status(&self, name: &ImageRef, marks: &[String]) -> Option<TransferStatus> {
+        let pulls = self.in_flight.lock().get(&name.to_string())?.upgrade()?;
+        let meter = pulls.meter.lock();
+        let may_see = |meter: &&PullMeter| marks.is_empty() || marks.iter().any(|mark| meter.marks.contains(mark));
+
+        meter.as_ref().filter(may_see).map(PullMeter::status)
     }
 
     pub(super) fn share_with(&self, peers: Peers) {
@@ -200,7 +229,7 @@ impl Puller {
         pulled.inspect_err(|error| tracing::debug!(image = %pull.name, %error, "cannot pull image from other nodes"))
     }
 
-    fn pull_lock(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
+    fn pull_lock(&self, key: &str) -> Arc<PullsOfName> {
         let mut in_flight = self.in_flight.lock();
         in_flight.retain(|_, turn| turn.strong_count() > 0);
         if let Some(turn) = in_flight.get(key).and_then(Weak::upgrade) {
@@ -350,7 +379,11 @@ impl Puller {
         peers: Option<Source>,
         session: &Session<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let image = resolve(session, pull.name).await?;
+        let image = match resolve(session, pull.name, pull.requester.usage).await? {
+            Resolved::Image(image) => image,
+            Resolved::Artifact(found) => return Box::pin(artifact::fetch(&self.store, pull, session, found)).await,
+        };
+        pull.start_meter(image.layers.iter().copied());
         let resolved = Progress::Resolved { digest: image.digest.to_string(), layers: image.layers.len() };
         report_progress(&pull.progress, resolved);
 

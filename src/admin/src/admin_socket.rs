@@ -2,6 +2,7 @@
 //!
 //! Only one process may open the image store, so `rk images` and `rk crictl` go through this API:
 //! - `GET /images`, `POST /images/import` (an archive), `POST /images/pull` ([`PullRequest`])
+//! - `GET /images/pull?name=NAME` returns the progress of a pull, or `null`
 //! - `DELETE /images?name=NAME[&force]` returns the containers that still use the image
 //! - `GET /containers`, `POST /containers/end` ([`containers::StopRequest`])
 //! - `GET /gpus` returns GPU usage, once the node runs
@@ -19,7 +20,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use host::registries::parse_pair;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, BodyStream, Either, Full, Limited, StreamBody};
+use http_body_util::{BodyExt, Either, Full, Limited, StreamBody};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -34,7 +35,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::net::UnixListener;
-use tokio_util::io::{StreamReader, SyncIoBridge};
 use tokio_util::sync::CancellationToken;
 
 const IMAGES: &str = "/images";
@@ -125,6 +125,7 @@ async fn handle(running: &AdminState, request: Request<Incoming>) -> Response<Fu
     let result = match (request.method(), request.uri().path()) {
         (&Method::POST, IMPORT) => import(images, request.into_body()).await.and_then(|records| json(&records)),
         (&Method::POST, PULL) => pull(images, request.into_body()).await.and_then(|records| json(&records)),
+        (&Method::GET, PULL) => pull_status(&images, request.uri().query().unwrap_or_default()),
         (&Method::DELETE, IMAGES) => remove(runtime, request.uri().query().unwrap_or_default()),
         (&Method::GET, GPUS) => gpus(running.node.get()).await,
         (&Method::POST, GPU_TEST) => test_gpu(running.node.get(), request.uri().query().unwrap_or_default()).await,
@@ -195,18 +196,12 @@ fn upgrade_to_node(api: Arc<Api>, request: Request<Incoming>) -> Response<Full<B
 }
 
 async fn import(images: Images, body: Incoming) -> anyhow::Result<Vec<ImageRecord>> {
-    let chunks = TryStreamExt::map_err(BodyStream::new(body), io::Error::other);
-    let chunks = chunks.try_filter_map(|frame| std::future::ready(Ok(frame.into_data().ok())));
-    let mut archive = SyncIoBridge::new(StreamReader::new(Box::pin(chunks)));
-    let imported = tokio::task::spawn_blocking(move || {
-        let imported = images.import(&mut archive);
-        // Drain the body even after an error, because the client reads the response only after sending everything.
-        if let Err(error) = io::copy(&mut archive, &mut io::sink()) {
-            tracing::debug!(%error, "cannot read the rest of the image archive");
-        }
-        imported
-    });
-    Ok(imported.await.context("the import task failed")??)
+    Ok(node::http::image_store::import(images, body).await?)
+}
+
+fn pull_status(images: &Images, query: &str) -> anyhow::Result<Vec<u8>> {
+    let name = query.strip_prefix("name=").context("the name parameter is missing")?;
+    json(&images.pull_status(&name.parse()?, &[]))
 }
 
 async fn pull(images: Images, body: Incoming) -> anyhow::Result<Vec<ImageRecord>> {

@@ -5,16 +5,26 @@
 //! then calls [`lock_store`]. A command takes the lock and then looks for the socket. So either the command finds the
 //! server, or the server waits for the command.
 
+#[doc(hidden)]
+pub mod all_nodes;
+mod progress_bar;
+
+pub(crate) use runtime::images::decimal_size as human_size;
+
 use crate::admin_socket::AdminClient;
 use anyhow::Context;
 use host::registries;
 use host::terminal::format_table;
+use progress_bar::{ByteCounter, show_during};
 use runtime::images::{RegistriesConfig, open_archive};
 use runtime::{Auth, ImageRecord, ImageRef, Images, Runtime, RuntimeConfig};
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use tokio::io::{AsyncRead, BufReader};
+use tokio_util::io::SyncIoBridge;
 
 /// The location of the image store. Each field holds the flag with the same name.
 #[derive(Debug)]
@@ -102,11 +112,16 @@ pub async fn remove(store: &StoreOptions, force: bool, names: Vec<String>) -> an
 pub async fn pull(store: &StoreOptions, image: String, creds: Option<String>) -> anyhow::Result<()> {
     let access = open_as_root(store).await?;
     let records = match access {
-        StoreAccess::Running(rk) => rk.pull(image, creds).await?,
+        StoreAccess::Running(rk) => {
+            let status =
+                || async { AdminClient::connect(&store.state_dir).await.ok()??.pull_status(&image).await.ok()? };
+            show_during("pulling", Box::pin(rk.pull(image.clone(), creds)), status).await?
+        }
         StoreAccess::Direct(runtime, _turn) => {
             let name: ImageRef = image.parse()?;
             let auth = creds.as_deref().map_or(Ok(Auth::Anonymous), registries::parse_pair)?;
-            vec![runtime.images().pull(&name, &auth, |_| ()).await?]
+            let status = || async { runtime.images().pull_status(&name, &[]) };
+            vec![show_during("pulling", Box::pin(runtime.images().pull(&name, &auth, |_| ())), status).await?]
         }
     };
     records.iter().for_each(|record| println!("{}", record.id));
@@ -151,16 +166,34 @@ impl StoreAccess {
     }
 
     async fn import(self, file: PathBuf) -> anyhow::Result<Vec<ImageRecord>> {
-        let rk = match self {
-            Self::Direct(runtime, _turn) => return import(runtime.images().clone(), file).await,
-            Self::Running(rk) => rk,
+        let (input, counter) = open_input(&file)?;
+        let work = async {
+            match self {
+                Self::Running(rk) => rk.import(input).await,
+                Self::Direct(runtime, _turn) => {
+                    let input = SyncIoBridge::new(input);
+                    Ok(tokio::task::spawn_blocking(move || runtime.images().import(input)).await??)
+                }
+            }
         };
-        if file.as_os_str() == "-" {
-            return rk.import(tokio::io::stdin()).await;
-        }
-        let archive = open_archive(&file).with_context(|| format!("cannot open {}", file.display()))?;
-        rk.import(tokio::fs::File::from_std(archive)).await.with_context(|| format!("cannot import {}", file.display()))
+
+        counter.show_during("importing", work).await.with_context(|| format!("cannot import {}", file.display()))
     }
+}
+
+type Input = Pin<Box<dyn AsyncRead + Send>>;
+
+/// Opens an archive, with a counter of the bytes that were read. `-` is standard input.
+fn open_input(file: &Path) -> anyhow::Result<(Input, ByteCounter)> {
+    let (size, input): (u64, Input) = if file.as_os_str() == "-" {
+        (0, Box::pin(tokio::io::stdin()))
+    } else {
+        let archive = open_archive(file).with_context(|| format!("cannot open {}", file.display()))?;
+        (archive.metadata()?.len(), Box::pin(tokio::fs::File::from_std(archive)))
+    };
+
+    let counter = ByteCounter::new(size);
+    Ok((Box::pin(BufReader::with_capacity(256 << 10, counter.count(input))), counter))
 }
 
 /// Imports an archive; `-` is standard input.
@@ -180,20 +213,15 @@ pub async fn import(images: Images, file: PathBuf) -> anyhow::Result<Vec<ImageRe
 fn table(records: &[ImageRecord]) -> String {
     let mut rows = vec![["IMAGE".to_owned(), "ID".to_owned(), "SIZE".to_owned()]];
     for record in records {
-        let id: String = record.id.trim_start_matches("sha256:").chars().take(12).collect();
+        let id = short_id(&record.id);
         let names = if record.names.is_empty() { vec!["<none>".to_owned()] } else { record.names.clone() };
         rows.extend(names.into_iter().map(|name| [name, id.clone(), human_size(record.size)]));
     }
     format_table(&rows)
 }
 
-pub(crate) fn human_size(bytes: u64) -> String {
-    match bytes {
-        0..1_000 => format!("{bytes} B"),
-        1_000..1_000_000 => format!("{}.{} kB", bytes / 1_000, bytes % 1_000 / 100),
-        1_000_000..1_000_000_000 => format!("{}.{} MB", bytes / 1_000_000, bytes % 1_000_000 / 100_000),
-        _ => format!("{}.{} GB", bytes / 1_000_000_000, bytes % 1_000_000_000 / 100_000_000),
-    }
+fn short_id(id: &str) -> String {
+    id.trim_start_matches("sha256:").chars().take(12).collect()
 }
 
 #[cfg(test)]

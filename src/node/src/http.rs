@@ -13,6 +13,8 @@ pub mod cpu_rates;
 pub mod diagnostics;
 mod exec;
 mod history;
+#[doc(hidden)]
+pub mod image_store;
 mod images;
 pub(crate) mod interface_counters;
 mod journal;
@@ -114,6 +116,7 @@ async fn handle(api: &Arc<Api>, request: Request<Incoming>) -> Response<Body> {
         Route::History => history::serve(&*api.host, request.uri().query().unwrap_or_default()).await,
         Route::Gpus => responses::json(&api.host.gpu_uses().await),
         Route::Image { repository, part } => images::serve(&*api.host, &repository, &part, &request).await,
+        Route::ImageStore(operation) => image_store::serve(&*api.host, operation, request).await,
         Route::Volumes => volumes::serve(&*api.host, &request).await,
         Route::Replicas => volumes::replicas(&*api.host, request.uri().query().unwrap_or_default()).await,
         Route::VolumeTransfer => volumes::upgrade(api, request),

@@ -10,6 +10,7 @@
 
 mod node_credentials;
 pub(crate) mod pull_authorization;
+mod pull_progress;
 mod secrets;
 
 use std::collections::HashMap;
@@ -21,7 +22,7 @@ use client::{EventType, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use parking_lot::{Mutex, MutexGuard};
-use runtime::images::Requester;
+use runtime::images::{ImageUse, Requester, TransferStatus};
 use runtime::{Auth, ImageError, ImageRecord, ImageRef, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
@@ -189,6 +190,7 @@ pub(crate) async fn ensure(
     pod: &Pod,
     container: &Container,
     pull_secrets: &[std::sync::Arc<Secret>],
+    usage: ImageUse,
 ) -> Result<ImageRecord, ImageUnavailable> {
     let image = container.image.as_deref().unwrap_or_default();
     let event =
@@ -224,7 +226,7 @@ pub(crate) async fn ensure(
         event(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
         return Err(no_image("ErrImageNeverPull", message, 10));
     }
-    pull(context, pod, container, &reference, &credentials, &unusable).await
+    pull(context, pod, container, &reference, &credentials, &unusable, usage).await
 }
 
 /// The pod worker holds the record while it waits for other images.
@@ -272,6 +274,7 @@ async fn pull(
     reference: &ImageRef,
     credentials: &[Credential],
     unusable_secrets: &[&str],
+    usage: ImageUse,
 ) -> Result<ImageRecord, ImageUnavailable> {
     let image = container.image.as_deref().unwrap_or_default();
     let event =
@@ -293,7 +296,8 @@ async fn pull(
         return Err(no_image("ErrImagePull", "stopping".to_owned(), 1));
     };
     let began = Instant::now();
-    match try_credentials(context, reference, credentials).await {
+    let report = |status| event(EventType::Normal, "PullProgress", format!("Pulling image \"{image}\": {status}"));
+    match try_credentials(context, reference, credentials, usage, &report).await {
         Ok(record) => {
             puller.failing().remove(&key);
             puller.notify_changed();
@@ -332,6 +336,8 @@ async fn try_credentials(
     context: &ImageContext,
     reference: &ImageRef,
     credentials: &[Credential],
+    usage: ImageUse,
+    report: &(dyn Fn(TransferStatus) + Sync),
 ) -> Result<ImageRecord, ImageError> {
     let credentials =
         node_credentials::added_to(credentials, &context.config.kubelet_root, &reference.to_string()).await;
@@ -340,9 +346,12 @@ async fn try_credentials(
     for (auth, grants) in &credentials {
         let verification = &context.config.image_verification;
         let may_use = |image: &ImageRecord| pull_authorization::may_use_layers(verification, image, grants);
-        let requester = Requester { marks: grants, may_use: &may_use };
+        let requester = Requester { marks: grants, may_use: &may_use, usage };
 
-        let pull = context.runtime.images().pull_as(requester, reference, auth);
+        let images = context.runtime.images();
+        let pull = pull_progress::report_during(Box::pin(images.pull_as(requester, reference, auth)), || {
+            images.pull_status(reference, grants).into_iter().for_each(report);
+        });
         match context.metrics.runtime_operation("pull_image", pull).await {
             Ok(record) => return Ok(without_metadata(record)),
             // A refusal of later credentials must not hide why the pull failed with accepted ones.

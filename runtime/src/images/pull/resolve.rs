@@ -1,10 +1,11 @@
 //! Resolves an image name to a manifest and a configuration, and parses every digest in them.
 
+use super::artifact::{self, Artifact, ArtifactLayer};
 use crate::images::digest::Digest;
 use crate::images::download::BlobRef;
 use crate::images::manifest::{self, Config, Document, MAX_DOCUMENT, MEDIA_TYPES};
 use crate::images::registry::{Session, read_body};
-use crate::images::{ImageError, ImageRef};
+use crate::images::{ImageError, ImageRef, ImageUse};
 
 /// Limits nested indexes.
 const MAX_NESTING: usize = 4;
@@ -19,13 +20,19 @@ pub(super) struct ResolvedImage {
     pub config: Config,
 }
 
+pub(super) enum Resolved {
+    Image(ResolvedImage),
+    Artifact(Artifact),
+}
+
 /// What a document refers to. The parsed document can be large, so it is not kept during further requests.
 enum Content {
     Index { manifest: Digest },
     Manifest { config: Digest, layers: Vec<BlobRef> },
+    Artifact(Vec<ArtifactLayer>),
 }
 
-pub(super) async fn resolve(session: &Session<'_>, name: &ImageRef) -> Result<ResolvedImage, ImageError> {
+pub(super) async fn resolve(session: &Session<'_>, name: &ImageRef, usage: ImageUse) -> Result<Resolved, ImageError> {
     let what = name.to_string();
     let mut reference = name.digest().or(name.tag()).unwrap_or("latest").to_owned();
     let mut expected: Option<Digest> = name.digest().map(str::parse).transpose()?;
@@ -37,10 +44,13 @@ pub(super) async fn resolve(session: &Session<'_>, name: &ImageRef) -> Result<Re
         let bytes = fetch_document(session, &format!("manifests/{reference}"), expected, limit).await?;
         let bytes = bytes.ok_or_else(|| manifest::too_large(&format!("the manifest of {what}")))?;
 
-        let content = parse_document(&what, &bytes)?;
+        let content = parse_document(&what, &bytes, usage)?;
         documents.push(bytes);
         match content {
             Content::Manifest { config, layers } => break (config, layers),
+            Content::Artifact(layers) => {
+                return Ok(Resolved::Artifact(Artifact { digest: Digest::of(&documents[0]), layers }));
+            }
             Content::Index { .. } if documents.len() > MAX_NESTING => {
                 return Err(ImageError::Malformed { what, reason: "its indexes are nested too deeply".into() });
             }
@@ -53,20 +63,24 @@ pub(super) async fn resolve(session: &Session<'_>, name: &ImageRef) -> Result<Re
 
     let bytes = fetch_document(session, &format!("blobs/{config}"), Some(config), MAX_DOCUMENT).await?;
     let bytes = bytes.ok_or_else(|| manifest::too_large(&format!("the configuration of {what}")))?;
-    let config = Config::parse(&what, bytes, layers.len())?;
+    let config = Config::parse_for(usage, &what, bytes, layers.len())?;
 
-    Ok(ResolvedImage { digest: Digest::of(&documents[0]), documents, layers, config })
+    Ok(Resolved::Image(ResolvedImage { digest: Digest::of(&documents[0]), documents, layers, config }))
 }
 
-fn parse_document(what: &str, bytes: &[u8]) -> Result<Content, ImageError> {
+fn parse_document(what: &str, bytes: &[u8], usage: ImageUse) -> Result<Content, ImageError> {
     let document: Document = manifest::parse(&format!("the manifest of {what}"), bytes)?;
 
     let Some(config) = &document.config else {
         if document.manifests.is_empty() {
             return Err(ImageError::Unsupported(format!("{what}: manifests of schema {}", document.schema_version)));
         }
-        return Ok(Content::Index { manifest: manifest::choose(what, &document.manifests)?.digest()? });
+        return Ok(Content::Index { manifest: manifest::choose_for(usage, what, &document.manifests)?.digest()? });
     };
+
+    if usage == ImageUse::Volume && config.is_artifact_config() {
+        return artifact::parse_layers(what, &document.layers).map(Content::Artifact);
+    }
 
     let mut layers = Vec::new();
     for layer in &document.layers {

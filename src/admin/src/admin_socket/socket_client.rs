@@ -16,6 +16,7 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use node::GpuUse;
 use runtime::ImageRecord;
+use runtime::images::TransferStatus;
 use serde::de::DeserializeOwned;
 use std::io;
 use std::path::Path;
@@ -65,6 +66,10 @@ impl AdminClient {
     pub(crate) async fn pull(self, image: String, credentials: Option<String>) -> anyhow::Result<Vec<ImageRecord>> {
         let request = serde_json::to_vec(&PullRequest { image, credentials })?;
         self.call(Request::post(PULL).body(full_body(request.into()))?).await
+    }
+
+    pub(crate) async fn pull_status(self, image: &str) -> anyhow::Result<Option<TransferStatus>> {
+        self.call(Request::get(format!("{PULL}?name={image}")).body(full_body(Bytes::new()))?).await
     }
 
     /// Returns the containers that still use the image.

@@ -130,6 +130,11 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    #[doc(hidden)]
+    fn image_store(&self) -> Option<runtime::Images> {
+        None
+    }
+
     /// The local volume directories on this node, and the directories in `places` that look like such.
     async fn kept_folders(&self, _places: Vec<PathBuf>) -> Result<Vec<KeptFolder>, String> {
         Ok(Vec::new())

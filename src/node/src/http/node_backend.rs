@@ -175,6 +175,10 @@ impl Host for Node {
         transfers::serve(self.subsystems.volumes.clone(), connection).await;
     }
 
+    fn image_store(&self) -> Option<runtime::Images> {
+        Some(self.subsystems.volumes.runtime.images().clone())
+    }
+
     fn next_start(&self) -> BoxFuture<'static, ()> {
         let mut events = self.runtime().events();
         Box::pin(async move {

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use http::{Method, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
 
+use super::image_store::Operation;
+
 /// The container that a path names. An empty `uid` segment means no UID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ContainerPath {
@@ -55,6 +57,7 @@ pub(super) enum Route {
         repository: String,
         part: String,
     },
+    ImageStore(Operation),
     /// A path in the host's log directory.
     SystemLogs(String),
     /// A TCP connection from this node to an address.
@@ -99,7 +102,9 @@ impl Route {
         let route = Self::by_path(&segments).ok_or(RouteError::NotFound)?;
         let allowed = match route {
             Route::Exec(_) | Route::Attach(_) | Route::PortForward(_) => matches!(*method, Method::GET | Method::POST),
-            Route::Run(_) | Route::VolumeTransfer => *method == Method::POST,
+            Route::Run(_) | Route::VolumeTransfer | Route::ImageStore(Operation::MissingLayers | Operation::Import) => {
+                *method == Method::POST
+            }
             Route::Volumes => matches!(*method, Method::GET | Method::DELETE),
             _ => matches!(*method, Method::GET | Method::HEAD),
         };
@@ -122,6 +127,9 @@ impl Route {
             ["gpus"] => Route::Gpus,
             ["diagnostics"] => Route::Diagnostics,
             ["history"] => Route::History,
+            ["image-store"] => Route::ImageStore(Operation::List),
+            ["image-store", "missing-layers"] => Route::ImageStore(Operation::MissingLayers),
+            ["image-store", "import"] => Route::ImageStore(Operation::Import),
             ["volumes"] => Route::Volumes,
             ["volumes", "replicas"] => Route::Replicas,
             ["volumes", "transfer"] => Route::VolumeTransfer,

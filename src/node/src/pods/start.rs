@@ -11,6 +11,7 @@ use client::{EventType, format_error};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use objects::app_armor;
+use runtime::images::ImageUse;
 use runtime::selinux::{Labels, Options};
 use runtime::spec::Mount;
 use runtime::{ContainerId, ContainerSpec, ImageRecord, LayerEdits, RuntimeError, block_in_place};
@@ -257,7 +258,7 @@ impl PodWorker {
         let secrets = self.pull_secrets(pod);
         let context = self.context.clone();
         let mut fetching = pin!(async {
-            let image = images::ensure(&context.image_context, pod, container, &secrets).await?;
+            let image = images::ensure(&context.image_context, pod, container, &secrets, ImageUse::Container).await?;
             Ok::<_, ImageUnavailable>((
                 image,
                 volumes::image::set_up(&context.volume_context, pod, container, &secrets).await?,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use runtime::ImageRecord;
+use runtime::images::ImageUse;
 
 use super::{MountedVolume, create_dir, hung_io, mountinfo};
 use crate::images::{self, ImageUnavailable};
@@ -28,7 +29,7 @@ pub(crate) async fn set_up(
 ) -> Result<BTreeMap<String, MountedVolume>, ImageUnavailable> {
     let mut all = BTreeMap::new();
     for (name, wanted) in mounted_by(pod, container) {
-        let image = images::ensure(&context.image_context, pod, &wanted, secrets).await?;
+        let image = images::ensure(&context.image_context, pod, &wanted, secrets, ImageUse::Volume).await?;
         let root = context.config.pod_root(pod.metadata.uid.as_deref().unwrap_or_default());
         let dir = mount_path(&root, &name, &image);
         mount_image(context, &image, &dir).await.map_err(|error| {

@@ -113,8 +113,17 @@ pub(super) async fn gpu(args: GpuArgs) -> anyhow::Result<()> {
 pub(super) async fn images(args: ImagesArgs) -> anyhow::Result<()> {
     let store = &args.store.into();
     match args.command {
-        ImagesCommand::Import { file } => images::import_archive(store, file).await,
-        ImagesCommand::Ls => images::list(store).await,
+        ImagesCommand::Import { files, nodes } if nodes.all_nodes => {
+            images::all_nodes::import(&nodes.api.kubeconfig, &files).await
+        }
+        ImagesCommand::Import { files, .. } => {
+            for file in files {
+                images::import_archive(store, file).await?;
+            }
+            Ok(())
+        }
+        ImagesCommand::Ls(nodes) if nodes.all_nodes => images::all_nodes::list(&nodes.api.kubeconfig).await,
+        ImagesCommand::Ls(_) => images::list(store).await,
         ImagesCommand::Rm { force, images } => images::remove(store, force, images).await,
         ImagesCommand::Pull { image, creds } => images::pull(store, image, creds).await,
     }

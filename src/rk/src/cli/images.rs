@@ -29,12 +29,28 @@ pub(crate) struct ImagesArgs {
     pub(crate) command: ImagesCommand,
 }
 
+#[derive(Debug, Args)]
+#[command(mut_arg("context", |flag| flag.requires("all_nodes")))]
+pub(crate) struct NodeSelection {
+    /// Use all nodes of the cluster, through the API server, instead of this node
+    #[arg(long)]
+    pub(crate) all_nodes: bool,
+    #[command(flatten)]
+    pub(crate) api: super::KubeconfigArgs,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImagesCommand {
-    /// Import a docker-archive or OCI-archive tar (plain, gzip, zstd); - reads standard input
-    Import { file: PathBuf },
+    /// Import docker-archive or OCI-archive tars (plain, gzip, zstd)
+    Import {
+        /// The archives; - reads standard input
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        nodes: NodeSelection,
+    },
     /// List images
-    Ls,
+    Ls(NodeSelection),
     /// Remove images by name or ID
     Rm {
         /// Also remove images that are in use; their layers are kept until the containers are removed
