@@ -29,6 +29,10 @@ pub const GATEWAY_CLASS: &str = include_str!("../manifests/gateway-class.yaml");
 #[doc(hidden)]
 pub const REPLICATED_STORAGE: &str = include_str!("../manifests/replicated-storage.yaml");
 
+/// The StorageClass of shared volumes.
+#[doc(hidden)]
+pub const SHARED_STORAGE: &str = include_str!("../manifests/shared-storage.yaml");
+
 /// The StorageClasses of the built-in provisioner, followed by its ConfigMap.
 pub const LOCAL_STORAGE: &str = include_str!("../manifests/local-storage.yaml");
 

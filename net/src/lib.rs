@@ -33,6 +33,8 @@ mod links;
 mod listening_ports;
 mod netlink;
 mod netns;
+#[doc(hidden)]
+pub mod nfs_access;
 mod nft;
 mod packet_filter;
 mod peer_probes;

@@ -18,6 +18,7 @@ use super::port_conflicts::{self, PortArbiter};
 use crate::config::{DnsRedirect, HostPort, Protocol, ReplicationPorts};
 use crate::family::Address;
 use crate::listening_ports::Listeners;
+use crate::nfs_access::NfsAccess;
 use crate::service::{DNS_REPLACEMENT_PREFIX, Endpoint, ServiceIndex, ServicePort, TrafficPolicy};
 
 pub(crate) const LINK_LOCAL6: IpNet = IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10));
@@ -44,6 +45,7 @@ pub(crate) struct Inputs<A: Address = Ipv4Addr> {
     /// Pod IPs and their host ports in this family.
     pub(crate) host_ports: Vec<(A, HostPort)>,
     pub(crate) replication: Option<ReplicationPorts>,
+    pub(crate) nfs: Option<NfsAccess>,
 }
 
 impl<A: Address> Inputs<A> {
@@ -62,6 +64,7 @@ impl<A: Address> Inputs<A> {
             dns_pod: None,
             neighbours: Vec::new(),
             replication: None,
+            nfs: None,
             host_ports: Vec::new(),
         }
     }
@@ -192,6 +195,7 @@ mod tests {
             dns_pod: None,
             neighbours: Vec::new(),
             replication: None,
+            nfs: None,
             host_ports: Vec::new(),
         }
     }
@@ -453,6 +457,7 @@ mod tests {
             dns_pod: None,
             neighbours: Vec::new(),
             replication: None,
+            nfs: None,
             host_ports: vec![(pod, host_port)],
         };
         let out = render(&inputs, &mut StableIds::default());

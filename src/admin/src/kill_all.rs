@@ -55,6 +55,8 @@ pub async fn run(args: KillAllOptions) -> anyhow::Result<()> {
         );
         remove_pods(&runtime, &cgroup_root, &mut failed).await;
     }
+    failed.record(node::stop_nfs_server(&state_dir).context("cannot stop the NFS server of shared volumes"));
+
     // Another kubelet may share this directory, so unmount only rk's volumes.
     let volumes = node::storage_folders(&kubelet_dir);
     let directories: Vec<&Path> = mounting.iter().chain([&state_dir]).chain(&volumes).map(PathBuf::as_path).collect();

@@ -3,11 +3,13 @@
 //!
 //! `claims` creates the PV, using `node_paths`, `pattern`, `provision` and `shared`. `lifecycle` handles expansion,
 //! release and adoption of k3s's volumes. `snapshots` creates a VolumeSnapshotContent for each VolumeSnapshot.
+//! `export_access` and `views` decide which nodes and namespaces can use a shared volume.
 //!
 //! This module touches no files. The node in a volume's or snapshot's label creates the directory, and removes it
 //! before the object is deleted ([`objects::local_volumes`]).
 
 mod claims;
+mod export_access;
 mod lifecycle;
 mod node_paths;
 mod path_pattern;
@@ -15,6 +17,7 @@ mod provision;
 mod scripts;
 mod shared;
 mod snapshots;
+mod views;
 
 use objects::local_volumes::PROVISIONER;
 
@@ -29,5 +32,7 @@ pub(crate) fn start(context: &Context, external: &ExternalControllerActive) {
     let events = context.recorder(PROVISIONER);
     claims::start(context, dir, &events);
     lifecycle::start(context, &events);
+    export_access::start(context);
+    views::start(context, &events);
     snapshots::start(context, external, &events);
 }

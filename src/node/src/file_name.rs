@@ -15,7 +15,7 @@ const MAX_BYTES: usize = 255;
 pub(crate) struct InvalidFileName(String);
 
 /// Joined to a directory, it always names an entry of that directory. It also has no control characters.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct FileName(String);
 

@@ -84,4 +84,6 @@ pub use volumes::replicated::host::{abort_suspended as abort_suspended_replicas,
 #[doc(hidden)]
 pub use volumes::replicated::shutdown::device::stop_abandoned_replicas;
 #[doc(hidden)]
+pub use volumes::shared::nfsd::stop_nfs_server;
+#[doc(hidden)]
 pub use {metrics::history::USAGE_SAMPLE_INTERVAL, node::LaunchOptions};

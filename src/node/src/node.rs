@@ -55,6 +55,7 @@ const TASKS: &[(&str, Task)] = &[
     ("ephemeral storage limits", |all| crate::eviction::ephemeral_storage::task(&all.eviction)),
     ("local volumes", |all| crate::volumes::local::task(&all.volumes)),
     ("replicated volumes", |all| crate::volumes::replicated::task(&all.volumes)),
+    ("shared volumes", |all| crate::volumes::shared::exports::task(&all.volumes)),
     ("volume transfers", |all| crate::volumes::local::transfers::task(&all.volumes)),
     ("volume expansion", |all| crate::volumes::local_expansion::task(&all.volumes)),
     ("volume snapshots", |all| crate::volumes::local::snapshots::task(&all.volumes)),

@@ -31,6 +31,7 @@ pub(crate) mod referenced_objects;
 pub(crate) mod replicated;
 pub(crate) mod selinux;
 mod server_address;
+pub(crate) mod shared;
 pub(crate) mod subpath;
 pub(crate) mod tear_down;
 mod tokens;
@@ -87,6 +88,7 @@ pub(crate) struct VolumeContext {
     pub(crate) volumes: Arc<MountedVolumes>,
     pub(crate) local: LocalVolumes,
     pub(crate) replicated: replicated::ReplicatedVolumes,
+    pub(crate) shared: shared::SharedVolumes,
     pub(crate) transfers: local::transfers::Transfers,
     pub(crate) csi: Arc<CsiManager>,
     pub(crate) metrics: Arc<KubeletMetrics>,
@@ -112,6 +114,8 @@ pub(crate) enum VolumeError {
     Local(#[from] local::LocalVolumeError),
     #[error(transparent)]
     Replicated(io::Error),
+    #[error(transparent)]
+    Shared(#[from] shared::SharedVolumeError),
     #[error(transparent)]
     EmptyDir(#[from] empty_dir::EmptyDirError),
     #[error(transparent)]

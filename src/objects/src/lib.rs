@@ -54,6 +54,8 @@ pub mod resources;
 pub mod schema;
 pub mod secrets;
 pub mod selector;
+#[doc(hidden)]
+pub mod shared_volumes;
 pub mod snapshots;
 pub mod status;
 pub mod strategy;

@@ -9,6 +9,7 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::shared_volumes::is_exported;
 use crate::snapshots::HOLDS_CONTENT;
 
 /// The provisioner name. It is the same as in k3s, so that existing StorageClasses, PVCs and PVs keep working.
@@ -74,9 +75,9 @@ pub fn is_local(volume: &PersistentVolume) -> bool {
     non_empty_value(&volume.metadata, PROVISIONED_BY) == Some(PROVISIONER)
 }
 
-/// Whether the directory is shared by all nodes. The node in the label creates it.
+/// Whether the directory is on a file system that all nodes mount. The node in the label creates it.
 pub fn is_shared(volume: &PersistentVolume) -> bool {
-    volume.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_none())
+    volume.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_none()) && !is_exported(volume)
 }
 
 /// Where a volume's data is on its node.

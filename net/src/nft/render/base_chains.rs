@@ -8,7 +8,7 @@ use super::{DNS_PORT, Inputs, LINK_LOCAL6, effective_dns};
 use crate::config::{Protocol, ReplicationPorts};
 use crate::family::Address;
 use crate::nft::model::{Action, Chain, ChainKind, Fields, Hook, Match, REJECT_PRIORITY, Rule, Ruleset, SetName};
-use crate::proxy_source;
+use crate::{nfs_access, proxy_source};
 
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 /// The only loopback address on which node ports and host ports are served.
@@ -42,7 +42,8 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
     ];
     // No host port may take a replication port.
     let replication = inputs.replication.iter().map(|own| Rule::new(to_replication_ports(own), Action::Accept));
-    base("frontends", ChainKind::Regular, dns_rules(inputs).chain(replication).chain(frontends).collect());
+    let nfs = pods.map(|pods| nfs_access::frontend_rule(pods, inputs.nfs.as_ref()));
+    base("frontends", ChainKind::Regular, dns_rules(inputs).chain(replication).chain(nfs).chain(frontends).collect());
     let hosts_own = if A::IS_IPV6 {
         vec![Match::Destination(LOOPBACK6)]
     } else {
@@ -86,6 +87,7 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         .into_iter()
         .chain(misplaced)
         .chain(to_peers)
+        .chain(inputs.nfs.iter().flat_map(nfs_access::forward_rules))
         .chain([unserved.clone(), to_cluster_ip.clone()])
         .collect();
     base("filter-forward", ChainKind::Filter(Hook::Forward, REJECT_PRIORITY), forward);
@@ -99,6 +101,7 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
     postrouting.push(Rule::new(hairpin, Masquerade));
     if let Some(pods) = pods {
         postrouting.push(proxy_source::rule(cluster, pods));
+        postrouting.push(nfs_access::source_rule(cluster, pods));
         let leaving =
             [Match::Source(pods), Match::NotDestination(cluster), Match::InterfaceOutNot(inputs.bridge.clone())];
         postrouting.push(Rule::new(leaving, Masquerade));

@@ -90,6 +90,9 @@ fn new_volume(saved: &PersistentVolume, name: &str, node: &str, hostname: &str, 
         "spec": {"accessModes": spec.access_modes, "capacity": spec.capacity, "nodeAffinity": affinity,
             "storageClassName": spec.storage_class_name,
             "persistentVolumeReclaimPolicy": policy.as_deref().unwrap_or("Delete")}});
+    if objects::shared_volumes::is_exported(saved) {
+        volume["metadata"]["annotations"][objects::shared_volumes::EXPORTED] = json!("true");
+    }
     if objects::replicated_volumes::is_replicated(saved) {
         volume["spec"]["storageClassName"] = json!("local-path");
     }

@@ -78,6 +78,9 @@ fn static_node<'n>(object: &PersistentVolume, nodes: &'n [Node]) -> Result<&'n s
         Some(spec) if spec.local.is_some() => spec,
         Some(spec) if spec.host_path.is_some() => return unsupported("it is a hostPath volume"),
         Some(spec) if spec.csi.is_some() => return unsupported("it is a CSI volume"),
+        _ if objects::shared_volumes::viewed_claim(object).is_some() => {
+            return unsupported("it is a view of a shared volume");
+        }
         Some(spec) if spec.nfs.is_some() => return unsupported("it is an NFS volume"),
         _ => return unsupported("it is not a local volume"),
     };

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use objects::local_volumes::{MAINTENANCE, NODE, is_local, non_empty_value};
 use objects::pods::{is_terminal, uses_claim};
+use objects::shared_volumes::{is_exported, viewed_claim};
 use serde_json::{Value, json};
 use transfer::{Operation, PodReference};
 
@@ -116,12 +117,42 @@ impl Cluster {
         Ok(pods)
     }
 
+    async fn is_exported(&self, volume: &Volume) -> anyhow::Result<bool> {
+        let object = self.volumes().get_opt(&volume.name).await;
+        let object = object.with_context(|| format!("cannot get PersistentVolume {}", volume.name))?;
+
+        Ok(object.as_ref().is_some_and(is_exported))
+    }
+
+    /// The volume, once with its own PVC and once with the PVC of each read-only view.
+    async fn with_views(&self, volume: &Volume) -> anyhow::Result<Vec<Volume>> {
+        if volume.claim.is_none() || !self.is_exported(volume).await? {
+            return Ok(vec![volume.clone()]);
+        }
+
+        let own_claim = volume.claim.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
+        let objects = self.volumes().list(&ListParams::default()).await.context("cannot list the PersistentVolumes")?;
+        let views = objects.into_iter().filter(|object| viewed_claim(object) == own_claim);
+        let claims = views.filter_map(|view| view.spec?.claim_ref).map(|claim| claim.namespace.zip(claim.name));
+
+        Ok([volume.claim.clone()].into_iter().chain(claims).map(|claim| Volume { claim, ..volume.clone() }).collect())
+    }
+
+    /// Like [`Self::pods`], with the pods of read-only views.
+    pub(super) async fn pods_and_readers(&self, volume: &Volume) -> anyhow::Result<Vec<Pod>> {
+        let mut pods = Vec::new();
+        for user in self.with_views(volume).await? {
+            pods.extend(self.pods(&user).await?);
+        }
+        Ok(pods)
+    }
+
     /// The `namespace/name` of the pods that refer to the volume and have not finished.
     pub async fn pods_using(&self, volume: &Volume) -> anyhow::Result<Vec<String>> {
         let name = |pod: Pod| {
             format!("{}/{}", pod.metadata.namespace.unwrap_or_default(), pod.metadata.name.unwrap_or_default())
         };
-        Ok(self.pods(volume).await?.into_iter().map(name).collect())
+        Ok(self.pods_and_readers(volume).await?.into_iter().map(name).collect())
     }
 
     /// From now on, no pod starts with the volume. Running pods are not affected.
@@ -168,8 +199,16 @@ impl Cluster {
     /// Deletes the pods that have started with a volume under maintenance, and waits until they have stopped. Pods that
     /// only wait for the volume stay. If the volume's own node is not Ready, it is skipped.
     pub async fn stop_pods(&self, volume: &Volume) -> anyhow::Result<()> {
+        let is_on_all_nodes = volume.shared || self.is_exported(volume).await?;
+        for user in self.with_views(volume).await? {
+            self.stop_pods_of_claim(&user, is_on_all_nodes).await?;
+        }
+        Ok(())
+    }
+
+    async fn stop_pods_of_claim(&self, volume: &Volume, is_on_all_nodes: bool) -> anyhow::Result<()> {
         let mut nodes = BTreeSet::from([volume.node.clone()]);
-        if volume.shared {
+        if is_on_all_nodes {
             nodes.extend(self.pods(volume).await?.iter().filter_map(node_of).map(str::to_owned));
         }
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -206,10 +245,15 @@ impl Cluster {
 
     /// Deletes the pods that are bound to another node than the volume, because they can never start.
     pub(super) async fn delete_stranded_pods(&self, volume: &Volume) -> anyhow::Result<()> {
+        let is_exported = self.is_exported(volume).await?;
         for pod in self.pods(volume).await? {
             let Some(node) = node_of(&pod).filter(|node| !volume.shared && *node != volume.node) else { continue };
             // A node that is down cannot confirm the deletion, which a StatefulSet waits for.
             let grace = (!self.node(node).await?.as_ref().is_some_and(is_ready)).then_some(0);
+            if is_exported && grace.is_none() {
+                continue;
+            }
+
             let (name, uid) = (pod.metadata.name.as_deref(), pod.metadata.uid.as_deref());
             self.delete_pod(volume, name.unwrap_or_default(), uid.unwrap_or_default(), grace).await?;
         }

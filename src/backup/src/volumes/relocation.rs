@@ -116,7 +116,10 @@ fn warning(volume: &Volume, plan: &MovePlan, target: &Node, pods: &[Pod]) -> any
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let has_controller = pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true));
         let fate = if has_controller { "its controller replaces it" } else { "it has no controller to replace it" };
-        lines.push(format!("Pod {name} is deleted; {fate}."));
+        let own_namespace = volume.claim.as_ref().map(|(namespace, _)| namespace);
+        let other_namespace = pod.metadata.namespace.as_ref().filter(|namespace| Some(*namespace) != own_namespace);
+        let prefix = other_namespace.map(|namespace| format!("{namespace}/")).unwrap_or_default();
+        lines.push(format!("Pod {prefix}{name} is deleted; {fate}."));
     }
     if target.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)) {
         lines.push(format!("Node {} is cordoned, so the pods stay Pending until you uncordon it.", to.node));
@@ -175,7 +178,7 @@ impl Cluster {
         self.ready_node(&volume.node).await.context("cannot read the volume; restore it from a backup instead")?;
         // Find what the target node refuses before any pod is stopped.
         drop(self.session(&plan.to.of(&volume), Operation::Import, transfer::Writer::new).await?);
-        let warning = warning(&volume, &plan, &target, &self.pods(&volume).await?)?;
+        let warning = warning(&volume, &plan, &target, &self.pods_and_readers(&volume).await?)?;
         tokio::task::spawn_blocking(move || host::terminal::confirm(&warning, yes)).await??;
         let begin = |object: &PersistentVolume, now: &Volume| -> anyhow::Result<Value> {
             let is_same = MovePlan::read(object)? == earlier && now.maintenance == volume.maintenance;

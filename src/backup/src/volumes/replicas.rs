@@ -261,6 +261,10 @@ impl Cluster {
         yes: bool,
     ) -> anyhow::Result<Replication> {
         ensure!(!volume.shared, "volume {volume} is on a shared file system, so it does not depend on one node");
+        ensure!(
+            !objects::shared_volumes::is_exported(object),
+            "volume {volume} is a shared volume, which cannot be replicated"
+        );
         ensure!(volume.created, "volume {volume} has no data yet: recreate its PVC with storageClassName: replicated");
         let pods = self.pods(volume).await?;
         check_no_ephemeral_user(volume, &pods)?;

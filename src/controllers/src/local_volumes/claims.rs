@@ -113,7 +113,7 @@ fn waiting_clones(claims: &Informer<PersistentVolumeClaim>, source: &PersistentV
 }
 
 /// Whether the claim may wait for a volume of this provisioner.
-fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
+pub(super) fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
     let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
     volume.is_empty() && claim.metadata.deletion_timestamp.is_none()
 }

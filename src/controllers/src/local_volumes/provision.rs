@@ -15,6 +15,7 @@ use objects::local_volumes::{
     FINALIZER, NODE, PROVISIONED_BY, PROVISIONER, RESTORED, SOURCE, may_remove, non_empty_value,
 };
 use objects::quantity::Quantity;
+use objects::shared_volumes::EXPORTED;
 
 use super::node_paths::{LocalPathConfig, PathQuery, VolumeLocation};
 use super::path_pattern;
@@ -85,7 +86,10 @@ impl ProvisionRequest<'_> {
         let location = self.node_paths.choose(&query, self.default);
         let location =
             location.map_err(|why| if node.is_none() { self.missing_source_node().unwrap_or(why) } else { why })?;
-        supported(&spec, &location)?;
+        // All nodes already reach a shared file system.
+        let is_exported = wants_export(&parameters)? && !location.shared;
+        let is_on_all_nodes = is_exported || location.shared;
+        supported(&spec, &location, is_on_all_nodes)?;
         self.check_disk_size(bytes, &location)?;
         self.check_source(bytes, &location)?;
         let name = format!("pvc-{}", self.claim.metadata.uid.as_deref().unwrap_or_default());
@@ -97,7 +101,10 @@ impl ProvisionRequest<'_> {
         if non_empty_value(&self.claim.metadata, RESTORED).is_some() {
             annotations.insert(RESTORED.to_owned(), "true".to_owned());
         }
-        let (local, host_path) = self.source(path, location.shared);
+        if is_exported {
+            annotations.insert(EXPORTED.to_owned(), "true".to_owned());
+        }
+        let (local, host_path) = self.source(path, is_on_all_nodes);
         let keeper = node.map(str::to_owned).or_else(|| self.managing_node.clone());
         Ok(PersistentVolume {
             metadata: ObjectMeta {
@@ -113,7 +120,7 @@ impl ProvisionRequest<'_> {
                 claim_ref: Some(reference(self.claim)),
                 local,
                 host_path,
-                node_affinity: self.node.filter(|_| !location.shared).map(affinity),
+                node_affinity: self.node.filter(|_| !is_on_all_nodes).map(affinity),
                 persistent_volume_reclaim_policy: self
                     .class
                     .reclaim_policy
@@ -184,7 +191,7 @@ impl ProvisionRequest<'_> {
         path_pattern::expand(pattern, volume, meta, path_pattern::is_unsafe_allowed(self.class))
     }
 
-    /// A shared-filesystem volume uses `hostPath`, because a `local` volume requires node affinity.
+    /// A volume for all nodes uses `hostPath`, because a `local` volume requires node affinity.
     fn source(&self, path: String, shared: bool) -> (Option<LocalVolumeSource>, Option<HostPathVolumeSource>) {
         let kind = non_empty_value(&self.claim.metadata, "volumeType")
             .or_else(|| non_empty_value(&self.class.metadata, "defaultVolumeType"));
@@ -195,7 +202,19 @@ impl ProvisionRequest<'_> {
     }
 }
 
-fn supported(spec: &PersistentVolumeClaimSpec, location: &VolumeLocation) -> Result<(), ProvisionError> {
+fn wants_export(parameters: &BTreeMap<String, String>) -> Result<bool, String> {
+    match parameters.get("export").map(String::as_str) {
+        None => Ok(false),
+        Some("nfs") => Ok(true),
+        Some(other) => Err(format!("the parameter export must be \"nfs\", not {other:?}")),
+    }
+}
+
+fn supported(
+    spec: &PersistentVolumeClaimSpec,
+    location: &VolumeLocation,
+    is_on_all_nodes: bool,
+) -> Result<(), ProvisionError> {
     let refuse = |text: &str| Err(ProvisionError::AnyNode(text.to_owned()));
     let single = |mode: &String| matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod");
     if spec.volume_mode.as_deref() == Some("Block") {
@@ -204,13 +223,16 @@ fn supported(spec: &PersistentVolumeClaimSpec, location: &VolumeLocation) -> Res
     if !location.shared && spec.selector.is_some() {
         return refuse("claim.Spec.Selector is not supported");
     }
-    if !location.shared && !spec.access_modes.iter().flatten().all(single) {
-        return refuse("NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes");
+    if !is_on_all_nodes && !spec.access_modes.iter().flatten().all(single) {
+        return refuse(
+            "NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes: create the PVC with \
+             storageClassName: shared",
+        );
     }
     Ok(())
 }
 
-fn reference(claim: &PersistentVolumeClaim) -> ObjectReference {
+pub(super) fn reference(claim: &PersistentVolumeClaim) -> ObjectReference {
     let meta = &claim.metadata;
     ObjectReference {
         api_version: Some("v1".to_owned()),

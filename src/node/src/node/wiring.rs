@@ -47,6 +47,7 @@ use crate::volumes::local::LocalVolumes;
 use crate::volumes::local::transfers::Transfers;
 use crate::volumes::referenced_objects::ReferenceCache;
 use crate::volumes::replicated::ReplicatedVolumes;
+use crate::volumes::shared::SharedVolumes;
 
 /// The contexts of all subsystems. Only [`crate::Node`] holds this.
 pub(crate) struct Subsystems {
@@ -223,6 +224,11 @@ fn volume_context(images: &Arc<ImageContext>, network: &NetworkContext) -> Arc<V
             network.peer_addresses.subscribe(),
             network.peer_liveness.subscribe(),
         ),
+        shared: SharedVolumes {
+            net: network.net.clone(),
+            peers: network.peer_addresses.subscribe(),
+            is_supported: !network.cni_networks.has_external_primary(),
+        },
         transfers: Transfers::open(&config.root),
         csi: CsiManager::open(
             client.clone(),

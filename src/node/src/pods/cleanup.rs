@@ -38,6 +38,8 @@ pub(super) async fn remove_orphans(context: &Arc<PodContext>) {
     context.csi.clean_up_orphans(&found.union(&orphaned).cloned().collect());
     context.cni_networks.retain(&found).await;
     block_in_place::run(|| remove_orphaned_logs(context, &found));
+
+    found.insert(crate::volumes::shared::NETWORK_ID.to_owned());
     match context.net.retain(&found).await {
         Ok(gone) if !gone.is_empty() => tracing::info!(pods = gone.len(), "released the IP addresses of deleted pods"),
         // Without a pod CIDR, no address has been allocated yet.

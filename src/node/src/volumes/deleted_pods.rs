@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn wait_until_stopped(context: &VolumeContext, volume: &PersistentVolume) -> Result<(), PvcError> {
     let mut modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
-    if modes.any(|mode| mode == "ReadWriteMany") {
+    if modes.any(|mode| mode == "ReadWriteMany") || objects::shared_volumes::viewed_claim(volume).is_some() {
         return Ok(());
     }
 

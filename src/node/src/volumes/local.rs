@@ -33,6 +33,7 @@ use objects::local_volumes::{
     DIRECTORY, NODE, RESTORED, SIZE, SOURCE, awaits_removal, capacity, is_local, is_shared, non_empty_value, path,
     without_ours,
 };
+use objects::shared_volumes::is_exported;
 use objects::snapshots::VolumeSnapshotContent;
 use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
@@ -173,6 +174,19 @@ impl LocalVolumes {
             locks: Arc::default(),
             changes: watch::Sender::new(()),
         }
+    }
+
+    /// Waits until the volumes are known, and returns a signal for their changes.
+    pub(super) async fn subscribe(&self) -> watch::Receiver<()> {
+        self.volumes.synced().await;
+        self.changes.subscribe()
+    }
+
+    /// The shared volumes whose directory has been created.
+    pub(super) fn exported(&self) -> Vec<Arc<PersistentVolume>> {
+        let mut volumes = self.volumes.list();
+        volumes.retain(|volume| is_exported(volume) && was_created(volume));
+        volumes
     }
 
     fn try_lock(&self, path: &Path) -> Result<DirLock, LocalVolumeError> {
@@ -428,7 +442,7 @@ fn is_due(volume: &PersistentVolume) -> bool {
     match non_empty_value(&volume.metadata, SIZE) {
         Some(size) => capacity(volume) != Some(size),
         None if non_empty_value(&volume.metadata, SOURCE).is_some() => maintenance::reason(volume).is_none(),
-        None => is_shared(volume),
+        None => is_shared(volume) || (is_exported(volume) && maintenance::reason(volume).is_none()),
     }
 }
 

@@ -18,7 +18,7 @@ use super::selinux::Relabel;
 use super::server_address::ServerResolver;
 use super::{
     DownwardApiInputs, MountedVolume, PV_LINK_KIND, VolumeError, block, empty_dir, host_path, hung_io, iscsi, local,
-    mountinfo, nfs, payload, pvc, replicated, subpath,
+    mountinfo, nfs, payload, pvc, replicated, shared, subpath,
 };
 use crate::file_name::FileName;
 use crate::pods::address_policy;
@@ -152,6 +152,12 @@ pub(super) async fn set_up_persistent(
     if target.block && (spec.host_path.is_some() || spec.nfs.is_some()) {
         return Err(pvc::PvcError::Block(volume.metadata.name.clone().unwrap_or_default()).into());
     }
+    if shared::handles(volume) {
+        let mounted = Box::pin(shared::set_up(context, volume, target)).await?;
+        expose_for_backup(volume, &mounted, target).await;
+        return Ok(mounted);
+    }
+
     // Create a local volume's directory before it is used.
     let dir = local::prepare(context, volume).await?;
     let spec = &*Box::pin(context.local.spec_for_pod(dir.as_deref(), spec, target)).await?;

@@ -1,5 +1,5 @@
 //! Creates the built-in provisioner's objects: the `local-path` StorageClasses, its ConfigMap and the snapshot CRDs.
-//! It also creates the StorageClass `replicated` at each start.
+//! It also creates the StorageClasses `replicated` and `shared` at each start.
 //!
 //! Existing objects are not modified. The ConfigMap is created last and marks the setup as done, so a StorageClass that
 //! an administrator deleted is not recreated. The VolumeSnapshotClass is recreated only if it was lost with its CRD.
@@ -91,6 +91,7 @@ async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
     manifests::create_missing(client, embedded::SNAPSHOT_DEFINITIONS).await?;
     if wanted {
         manifests::create_missing(client, embedded::REPLICATED_STORAGE).await?;
+        manifests::create_missing(client, embedded::SHARED_STORAGE).await?;
     }
     let configs: Api<ConfigMap> = Api::namespaced(client.clone(), CONFIG.0);
     match (wanted, configs.get_opt(CONFIG.1).await?) {

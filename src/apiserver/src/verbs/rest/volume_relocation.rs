@@ -4,6 +4,7 @@
 
 use objects::local_volumes::{MAINTENANCE, MOVE, PROVISIONED_BY, PROVISIONER, SIZE, SOURCE};
 use objects::replicated_volumes;
+use objects::shared_volumes::{self, Access};
 use serde_json::Value;
 
 use crate::access::{authn::User, authz::Attributes};
@@ -11,8 +12,12 @@ use crate::access::{authn::User, authz::Attributes};
 const LOCATION_FIELDS: [&str; 3] = ["/spec/nodeAffinity/required", "/spec/local/path", "/spec/hostPath/path"];
 /// The annotations and labels that decide which directory a node reads, writes or deletes. `rk volume move` writes the
 /// last one.
-const PATH_ANNOTATIONS: [&str; 8] = [
+const PATH_ANNOTATIONS: [&str; 12] = [
     SIZE,
+    shared_volumes::EXPORTED,
+    shared_volumes::VIEW_TARGET,
+    Access::ReadOnly.annotation(),
+    Access::ReadWrite.annotation(),
     replicated_volumes::NODE_LABELS[0],
     replicated_volumes::NODE_LABELS[1],
     SOURCE,

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use objects::local_volumes::{NODE, is_shared, non_empty_value};
 use objects::pods::CachedPod;
 use objects::quantity::Quantity;
+use objects::shared_volumes::is_exported;
 use objects::volumes::is_copy;
 
 use super::{ClaimProvisioner, is_waiting};
@@ -20,7 +21,8 @@ impl ClaimProvisioner {
         volume: PersistentVolume,
     ) -> Result<PersistentVolume, ProvisionError> {
         // A clone cannot be placed anywhere else.
-        let node = non_empty_value(&volume.metadata, NODE).filter(|_| !is_shared(&volume) && !is_copy(claim));
+        let node = non_empty_value(&volume.metadata, NODE)
+            .filter(|_| !is_shared(&volume) && !is_exported(&volume) && !is_copy(claim));
         let Some(node) = node else { return Ok(volume) };
         let users = self.pods.by_index(&BY_CLAIM, &ObjectKey::of(claim).to_string());
         let mut why = None;

@@ -111,7 +111,7 @@ fn leads_through(path: &Path, dirs: &[PathBuf]) -> bool {
 impl LocalVolumes {
     /// Where the files of a volume or snapshot are: in `dir`, or in its target if it is an administrator's link.
     /// Without `volume`, the informer supplies it.
-    pub(super) async fn resolve(
+    pub(in crate::volumes) async fn resolve(
         &self,
         dir: &Path,
         volume: Option<&PersistentVolume>,

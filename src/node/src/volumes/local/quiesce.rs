@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use client::format_error;
 use k8s_openapi::api::core::v1::Pod;
 use objects::local_volumes::non_empty_value;
+use objects::shared_volumes::Access;
 use runtime::{ContainerId, ContainerState};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -114,7 +115,10 @@ impl VolumePods<'_> {
 
 impl Workload for VolumePods<'_> {
     fn is_running(&self) -> bool {
-        !self.running().is_empty()
+        let volume = self.context.local.volumes.get("", &self.request.volume);
+        let has_remote_writers = volume.is_some_and(|volume| Access::ReadWrite.nodes(&volume).next().is_some());
+
+        has_remote_writers || !self.running().is_empty()
     }
 
     fn run_pre_hooks(&mut self) -> io::Result<()> {

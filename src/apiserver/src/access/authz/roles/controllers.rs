@@ -206,7 +206,7 @@ pub(super) const ROLES: &[(&str, &[&str])] = &[
             "create,delete,get,list,patch,watch core persistentvolumes",
             "get,list,patch,watch core persistentvolumeclaims",
             "patch core persistentvolumeclaims/status",
-            "list,watch core configmaps,nodes",
+            "list,watch core configmaps,namespaces,nodes,pods",
             "list,watch storage.k8s.io storageclasses",
             "list,watch snapshot.storage.k8s.io volumesnapshotclasses",
             "get,list,patch,watch snapshot.storage.k8s.io volumesnapshots",
