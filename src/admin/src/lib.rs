@@ -22,6 +22,8 @@ pub mod status;
 pub mod support_bundle;
 pub mod token;
 pub mod top;
+#[doc(hidden)]
+pub mod users;
 pub mod volumes;
 
 /// The output format of commands that print a list.

@@ -2,6 +2,7 @@
 //! ([`chart`]), and other outputs get a table.
 
 mod chart;
+pub(crate) mod namespaces;
 
 use crate::ListFormat;
 use anyhow::{Context, ensure};
@@ -13,6 +14,7 @@ use jiff::SignedDuration;
 use jiff::tz::TimeZone;
 use kube::Client;
 use membership::kubeconfig;
+use namespaces::Namespaces;
 use node::{NodeHistory, UsageSeries};
 use objects::names::dns1123_subdomain;
 use serde::{Deserialize, Serialize};
@@ -46,6 +48,8 @@ struct NodeReport {
 struct JsonOutput {
     nodes: Vec<NodeReport>,
     pods: Vec<NodeReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespaces: Option<Namespaces>,
 }
 
 /// One row of the output.
@@ -81,6 +85,15 @@ pub struct TopOptions {
 }
 
 pub async fn run(args: TopOptions) -> anyhow::Result<()> {
+    let Err(error) = Box::pin(show(&args)).await else { return Ok(()) };
+
+    // A user who may not see the whole cluster gets the namespace of the kubeconfig.
+    let is_limited = args.namespace.is_none() && error.downcast_ref().is_some_and(client::retry::is_forbidden);
+    let namespace = kubeconfig::context_namespace(&args.kubeconfig).filter(|_| is_limited).ok_or(error)?;
+    Box::pin(show(&TopOptions { namespace: Some(namespace), ..args })).await
+}
+
+async fn show(args: &TopOptions) -> anyhow::Result<()> {
     let since = parse_since(&args.since)?;
     for (flag, name) in [("--namespace", &args.namespace), ("--node", &args.node), ("--pod", &args.pod)] {
         let is_name = name.as_deref().is_none_or(|name| dns1123_subdomain(name).is_empty());
@@ -101,8 +114,17 @@ pub async fn run(args: TopOptions) -> anyhow::Result<()> {
     for history in pods.iter_mut().filter_map(|report| report.history.as_mut()) {
         history.pods.retain(|pod| args.pod.as_ref().is_none_or(|wanted| *wanted == pod.name));
     }
+
+    let mut namespaces = None;
+    if args.node.is_none() && args.pod.is_none() {
+        match Namespaces::fetch(&client, args.namespace.as_deref(), &pods).await {
+            Ok(found) => namespaces = Some(found),
+            Err(error) => eprintln!("rk: omitting the usage by namespace: {}", client::format_error(&*error)),
+        }
+    }
+
     if args.output == ListFormat::Json {
-        println!("{}", serde_json::to_string_pretty(&JsonOutput { nodes, pods })?);
+        println!("{}", serde_json::to_string_pretty(&JsonOutput { nodes, pods, namespaces })?);
         return Ok(());
     }
     let rows = (node_rows(&nodes), pod_rows(&pods, args.namespace.is_some()));
@@ -110,7 +132,7 @@ pub async fn run(args: TopOptions) -> anyhow::Result<()> {
         Some(look) => charts(rows, args.sort_by, &args.since, &look, times(nodes.iter().chain(&pods)).as_ref()),
         None => tables(rows, args.sort_by),
     };
-    print!("{text}{}", notes(&nodes, &pods));
+    print!("{text}{}{}", namespaces.unwrap_or_default().text(&args.since), notes(&nodes, &pods));
     Ok(())
 }
 

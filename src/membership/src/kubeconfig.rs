@@ -4,8 +4,8 @@ mod connection;
 
 #[doc(hidden)]
 pub use connection::{
-    Connection, SERVER_ENTRIES_VARIABLE, certificate_of_server, ensure_local, is_configured, load, select_context,
-    warn_if_kubectl_differs,
+    Connection, SERVER_ENTRIES_VARIABLE, certificate_of_server, context_namespace, ensure_local, is_configured, load,
+    select_context, warn_if_kubectl_differs,
 };
 
 use anyhow::{Context, anyhow, bail};

@@ -36,6 +36,7 @@ pub(crate) mod support_bundle;
 pub(crate) mod tokens;
 pub(crate) mod top;
 pub(crate) mod upgrades;
+pub(crate) mod users;
 pub(crate) mod volumes;
 
 use crate::addons::demo_app;
@@ -98,6 +99,8 @@ pub(crate) enum Command {
     SupportBundle(support_bundle::SupportBundleArgs),
     /// Save, list, restore and delete snapshots of the cluster state, without the data of volumes
     Snapshot(Box<snapshot::SnapshotArgs>),
+    /// Add, list and remove users, each with a namespace and quotas
+    User(users::UserArgs),
     /// Print, create and rotate join tokens
     Token(tokens::TokenArgs),
     /// Manage the cluster's servers, or recover from a loss of quorum
@@ -239,6 +242,7 @@ impl Command {
                 logging::start(0, logging::Format::Text)?;
                 Box::pin(dispatch::snapshot(*args)).await?;
             }
+            Self::User(args) => Box::pin(args.run()).await?,
             Self::Token(args) => Box::pin(dispatch::token(args)).await?,
             Self::Member(args) => Box::pin(dispatch::member(args.command)).await?,
             Self::Certificate(args) => Box::pin(dispatch::certificate(args.command)).await?,

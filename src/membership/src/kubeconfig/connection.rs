@@ -111,6 +111,14 @@ pub fn is_configured(path: &Path) -> bool {
     context_flag().is_some() || files(path).iter().any(|file| File::open(file).is_ok())
 }
 
+/// The namespace of the selected context, if it has one.
+pub fn context_namespace(path: &Path) -> Option<String> {
+    let config = loader::load(&files(path)).ok()?;
+    let namespace = loader::context(&config, context_name(&config)).ok()?.namespace;
+
+    Some(namespace).filter(|namespace| !namespace.is_empty())
+}
+
 /// Loads the selected context from a file, or from a list of files as in `KUBECONFIG`.
 pub fn load(path: &Path) -> anyhow::Result<Connection> {
     let files = files(path);

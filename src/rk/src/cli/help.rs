@@ -8,7 +8,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Use the cluster", &["kubectl", "dashboard", "images", "volume", "gpu"]),
     ("Monitor and troubleshoot", &["status", "top", "net", "crictl", "support-bundle"]),
     ("Back up and maintain", &["backup", "snapshot", "upgrade", "member", "migrate"]),
-    ("Secure the cluster", &["token", "node", "certificate", "secrets-encrypt"]),
+    ("Secure the cluster", &["user", "token", "node", "certificate", "secrets-encrypt"]),
     ("Other commands", &["completion", "version"]),
 ];
 
