@@ -31,6 +31,9 @@ use crate::volumes::VolumeContext;
 const SECRET_FILE: &str = "nfs-server.key";
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 const QUOTA_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A pod is reported as finished before its node unmounts the volume. The node needs the export until then to return its
+/// delegations, which would otherwise block other writers for 90 seconds.
+const REVOCATION_DELAY: Duration = Duration::from_secs(30);
 const MAX_PUBLISHED_PROBLEMS: usize = 50;
 
 #[derive(Default, PartialEq)]
@@ -48,13 +51,38 @@ struct Exporter {
     /// The last state that was applied without a problem.
     applied: Option<DesiredState>,
     is_removed: bool,
+    revocations: DelayedRevocations,
     full_volumes: BTreeSet<String>,
+}
+
+/// The exports by client and name, each with the time of its revocation if no pod needs it any more.
+#[derive(Default)]
+struct DelayedRevocations(BTreeMap<(FileName, FileName), (Export, Option<Instant>)>);
+
+impl DelayedRevocations {
+    /// Returns the needed exports, and those that were needed recently.
+    fn update(&mut self, needed: Vec<Export>, now: Instant) -> Vec<Export> {
+        self.0.retain(|_, (_, due)| *due.get_or_insert(now + REVOCATION_DELAY) > now);
+        self.0.extend(needed.into_iter().map(|export| ((export.client.clone(), export.name.clone()), (export, None))));
+
+        self.0.values().map(|(export, _)| export.clone()).collect()
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        self.0.values().filter_map(|(_, due)| *due).min().map(|due| due - Instant::now())
+    }
 }
 
 pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
     let server = NfsServer::new(context.runtime.state_dir());
-    let exporter =
-        Exporter { context: context.clone(), server, applied: None, is_removed: false, full_volumes: BTreeSet::new() };
+    let exporter = Exporter {
+        context: context.clone(),
+        server,
+        applied: None,
+        is_removed: false,
+        revocations: DelayedRevocations::default(),
+        full_volumes: BTreeSet::new(),
+    };
 
     Box::pin(exporter.run())
 }
@@ -82,7 +110,7 @@ impl Exporter {
     async fn reconcile(&mut self) -> Option<Duration> {
         let volumes = self.context.local.exported();
         let desired = self.desired_state(&volumes).await;
-        let next_check = desired.needs_quota_check.then_some(QUOTA_CHECK_INTERVAL);
+        let next_check = desired.needs_quota_check.then_some(QUOTA_CHECK_INTERVAL).or(self.revocations.next_delay());
         let is_needed = !desired.exports.is_empty() || (!volumes.is_empty() && self.server.exists());
         if self.applied.as_ref() == Some(&desired) && is_needed != self.is_removed {
             return next_check;
@@ -110,6 +138,10 @@ impl Exporter {
                 desired.problems.insert(volume.name_any(), format_error(&error));
             }
         }
+
+        let names: BTreeSet<_> = volumes.iter().map(|volume| volume.name_any()).collect();
+        desired.exports = self.revocations.update(desired.exports, Instant::now());
+        desired.exports.retain(|export| names.contains(&export.volume));
 
         let peers = self.context.shared.peers.borrow();
         let address_of = |export: &Export| Some((export.client.clone(), client_address(peers.of(&export.client)?)));
@@ -232,4 +264,31 @@ fn load_secret(path: &Path) -> io::Result<Vec<u8>> {
     }
 
     fs::read(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_export_outlives_its_last_pod_briefly() {
+        let name: FileName = "a".parse().unwrap();
+        let export = Export {
+            volume: "a".to_owned(),
+            client: name.clone(),
+            name,
+            directory: "/a".into(),
+            identity: (1, 2),
+            flags: 0,
+        };
+        let start = Instant::now();
+        let mut revocations = DelayedRevocations::default();
+
+        for (seconds, needed, expected) in [(0, 1, 1), (100, 0, 1), (120, 1, 1), (140, 0, 1), (169, 0, 1), (170, 0, 0)]
+        {
+            let exports = revocations.update(vec![export.clone(); needed], start + Duration::from_secs(seconds));
+            assert_eq!(exports.len(), expected, "{seconds}");
+        }
+        assert_eq!(revocations.next_delay(), None);
+    }
 }

@@ -21,6 +21,8 @@ use crate::file_name::FileName;
 use crate::volumes::{mountinfo, subpath};
 
 const THREADS: u32 = 16;
+/// The kernel's minimum. Clients cannot open files for this time after a start, although none may reclaim a lock.
+const GRACE_SECONDS: &str = "10";
 const ENTRY_LIFETIME_SECONDS: i64 = 20 * 365 * 24 * 3600;
 /// The user and group ID that root gets with [`ROOT_SQUASH`].
 const NOBODY: u32 = 65534;
@@ -120,9 +122,8 @@ impl NfsServer {
                 set("versions", "-2 -3 +4 -4.0 +4.1 +4.2")?;
                 set("portlist", &format!("tcp {}", net::nfs_access::PORT))?;
             }
-            set("threads", &THREADS.to_string())?;
-            // No client can reclaim a lock, because local pods may have taken it. So nothing waits for that.
-            set("v4_end_grace", "Y")
+            set("nfsv4gracetime", GRACE_SECONDS)?;
+            set("threads", &THREADS.to_string())
         })
     }
 
