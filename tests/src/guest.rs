@@ -4,8 +4,10 @@
 //! comes from the directory in `RK_GUEST_KERNEL`, from `~/.cache/rk/guest-kernel` (`tests/prepare` unpacks Debian's
 //! package there), or from the host's /boot and /lib/modules.
 
+mod agent;
 mod script;
 
+pub use agent::GuestAgent;
 pub use script::run_script;
 
 use crate::image;
@@ -30,6 +32,8 @@ const MODULES: &[&str] = &[
     "/virtio_net.",
     "/virtio_blk.",
     "/quota_v2.",
+    "/nfsd.",
+    "/nfsv4.",
     "/overlay.",
     "/bridge.",
     "/veth.",

@@ -203,5 +203,5 @@ const APPLETS: &[&str] = &[
     "sh", "ls", "cat", "echo", "sleep", "env", "id", "hostname", "nslookup", "wget", "nc", "httpd", "true", "false",
     "ps", "kill", "mount", "stat", "touch", "mkdir", "rm", "grep", "head", "tail", "seq", "date", "tar", "ip", "wc",
     "tee", "test", "printf", "awk", "sed", "dd", "df", "trap", "mv", "cp", "ln", "chmod", "sync", "stty", "ping",
-    "mkfifo",
+    "mkfifo", "rmdir", "chown", "setsid",
 ];

@@ -47,7 +47,7 @@ pub fn run_script(rk: &Path, memory_mib: u16, script: &str, timeout: Duration) -
     let mut archive = base_system(&kernel, INIT);
     archive.folders_of("var/");
     fs::write(&initramfs, archive.finish())?;
-    let disk = create_disk(directory.path(), rk, script)?;
+    let disk = create_disk(directory.path(), rk, script, &[])?;
 
     let mut command = qemu(&kernel, &initramfs, memory_mib);
     command.args(["-append", "console=ttyS0 quiet panic=-1 no_timer_check"]);
@@ -66,7 +66,7 @@ pub fn run_script(rk: &Path, memory_mib: u16, script: &str, timeout: Duration) -
 }
 
 /// Creates the file system that the guest mounts at `/var`.
-fn create_disk(directory: &Path, rk: &Path, script: &str) -> anyhow::Result<PathBuf> {
+pub(super) fn create_disk(directory: &Path, rk: &Path, script: &str, mkfs_options: &[&str]) -> anyhow::Result<PathBuf> {
     let files = directory.join("files");
     let images = files.join("lib/rk/agent/images");
     fs::create_dir_all(files.join("bin"))?;
@@ -78,7 +78,7 @@ fn create_disk(directory: &Path, rk: &Path, script: &str) -> anyhow::Result<Path
 
     let disk = directory.join("disk");
     let mut command = Command::new("mkfs.ext4");
-    command.args(["-q", "-F", "-b", "4096", "-d"]).arg(&files).arg(&disk).arg("4G");
+    command.args(mkfs_options).args(["-q", "-F", "-b", "4096", "-d"]).arg(&files).arg(&disk).arg("4G");
     check(&mut command, None)?;
 
     Ok(disk)

@@ -1,7 +1,7 @@
 //! `rk gpu test`, CUDA compatibility and the OpenMP example, on a server without a GPU and an agent with a fake driver.
 #![expect(clippy::unwrap_used, reason = "a failed step of the setup ends the test")]
 
-mod fake_driver;
+pub(crate) mod fake_driver;
 mod program_image;
 
 use fake_driver::{CUDA_VERSION, DRIVER_VERSION, FakeDriver, build_libcuda, repository_file};

@@ -22,7 +22,7 @@ const NEEDS: &[Need] = &[Need::Program("curl"), Need::Program("etcdctl"), Need::
 /// The only programs on the commands' PATH besides rk, so that a page cannot change the test machine.
 const TOOLS: &str = "cat cp curl etcdctl grep jq kubectl nft sh sort uniq";
 /// API groups of server configuration files, which are not sent to the API.
-const CONFIGURATION_GROUPS: &[&str] = &["apiserver.config.k8s.io/", "audit.k8s.io/"];
+const CONFIGURATION_GROUPS: &[&str] = &["apiserver.config.k8s.io/", "audit.k8s.io/", "kubescheduler.config.k8s.io/"];
 /// Skips `rk server` and `rk agent`, because a server is already running. The `rk` crate's tests check their flags.
 const SKIP_SERVERS: &str = "rk() { case $1 in server | agent) ;; *) command rk \"$@\" ;; esac; }\n";
 /// A Node object without a machine, which commands can drain, delete and revoke.
@@ -86,6 +86,7 @@ fn fill_placeholders(text: &str) -> String {
             "NODE" => NODE,
             "NAMESPACE" => "shop",
             "NAME" => "cart",
+            "IMAGE" => "rk.local/manual:1",
             "SECRET" => "another-secret",
             word => word,
         };
@@ -110,6 +111,8 @@ impl Shell {
         check(Command::new("sh").args(["-c", &links]).current_dir(&directory), None).expect("link the tools");
         fs::copy(server.kubeconfig(), directory.join("etc/rk.yaml")).expect("copy the kubeconfig");
         rk_tests::image::busybox(&directory.join("images.tar"), "rk.local/manual:1");
+        fs::create_dir(directory.join("samples")).expect("create a directory");
+        fs::write(directory.join("samples/labels.csv"), "1,cat\n").expect("write a data set");
         let map = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: app}\n";
         fs::write(directory.join("app.yaml"), map).expect("write a manifest");
         let node = format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {NODE}}}\n");

@@ -17,12 +17,12 @@ pub(super) const CUDA_VERSION: &str = "12.8";
 
 const LIBRARIES: &str = "root/usr/lib64";
 
-pub(super) struct FakeDriver {
+pub(crate) struct FakeDriver {
     directory: TempDir,
 }
 
 impl FakeDriver {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let driver = Self { directory: tempfile::tempdir_in("/tmp").unwrap() };
         // The NVML helper runs as `nobody`.
         fs::set_permissions(driver.directory.path(), Permissions::from_mode(0o755)).unwrap();
@@ -54,7 +54,7 @@ impl FakeDriver {
     }
 
     /// Starts or restarts rk on the machine, with this driver.
-    pub(super) fn start(&self, machine: &mut Machine) {
+    pub(crate) fn start(&self, machine: &mut Machine) {
         machine.stop(Signal::SIGTERM);
         machine.set_flag(&format!("--gpu-config={}", self.path("gpu.yaml").display()));
         let (enter, directory) = (repository_file("tests/tests/it/gpu/with-fake-driver"), self.directory.path());
