@@ -28,6 +28,8 @@ use crate::volumes::{bound_files, tear_down};
 const MIN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The grace period of an evicted pod.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// A pod without an object counts against no quota, and nobody can delete it again.
+const MAX_GRACE_WITHOUT_OBJECT: Duration = Duration::from_secs(30);
 const SIGKILL: i32 = 9;
 
 /// A container that is to be stopped.
@@ -204,7 +206,7 @@ impl PodWorker {
                 () = &mut runs => return,
                 Ok(()) = desired.changed() => {
                     let now = desired.borrow_and_update().clone();
-                    let is_deleted = now.pod.metadata.deletion_timestamp.is_some();
+                    let is_deleted = now.gone || now.pod.metadata.deletion_timestamp.is_some();
                     let deleted = is_deleted.then(|| Instant::now() + pod_grace(&now.pod, now.gone));
                     let evicted = now.failure.as_ref().is_some_and(is_eviction).then(|| Instant::now() + EVICTION_GRACE_PERIOD);
                     if let Some(by) = [deleted, evicted, now.shutdown_deadline].into_iter().flatten().min() {
@@ -384,7 +386,10 @@ fn is_eviction(failure: &PodFailure) -> bool {
 fn pod_grace(pod: &Pod, gone: bool) -> Duration {
     let seconds = container_spec::grace_seconds(pod).max(1).unsigned_abs();
     let forced = gone && pod.metadata.deletion_grace_period_seconds == Some(0);
-    Duration::from_secs(if forced { 1 } else { seconds })
+    let grace = Duration::from_secs(if forced { 1 } else { seconds });
+
+    let is_static = pod.metadata.uid.as_deref().is_some_and(objects::pods::is_static_pod_uid);
+    if gone && !is_static { grace.min(MAX_GRACE_WITHOUT_OBJECT) } else { grace }
 }
 
 #[cfg(test)]
@@ -428,5 +433,13 @@ mod tests {
         shorten(&sender, began + Duration::from_secs(20));
         waiting.await.unwrap();
         assert_eq!(began.elapsed().as_secs(), 5);
+    }
+
+    #[test]
+    fn a_force_deleted_pod_cannot_keep_its_long_grace_period() {
+        let spec = serde_json::json!({"containers": [], "terminationGracePeriodSeconds": 99_999});
+        let pod = serde_json::from_value(serde_json::json!({"spec": spec})).unwrap();
+
+        assert_eq!([false, true].map(|gone| pod_grace(&pod, gone).as_secs()), [99_999, 30]);
     }
 }
