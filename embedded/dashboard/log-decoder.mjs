@@ -10,6 +10,8 @@ import { styled } from './screen.mjs';
 
 export const MAX_LINE_LENGTH = 65_536;
 const MAX_RUNS = 500;
+/** Each token visits all runs of its line. This limits those visits for each character of the input. */
+const WORK_PER_CHARACTER = 16;
 const MAX_SEQUENCE_LENGTH = 4096;
 
 /* eslint-disable no-control-regex -- These patterns match terminal control sequences. */
@@ -127,7 +129,16 @@ export class LogDecoder {
    * @param {string} input
    */
   #decode(line, input) {
+    let budget = WORK_PER_CHARACTER * input.length;
+
     for (const match of input.matchAll(TOKEN)) {
+      if (budget < 0) {
+        const rest = [...input.slice(match.index).matchAll(TOKEN)].map((token) => token.groups?.text ?? '');
+        this.#write(line, rest.join(''));
+        return;
+      }
+      budget -= line.runs.length;
+
       const { text, incomplete, parameters, command } = match.groups ?? {};
 
       if (text) this.#write(line, text);

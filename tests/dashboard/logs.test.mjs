@@ -59,3 +59,9 @@ test('the sizes of a line and of the whole log are bounded', async () => {
   await until('the lines', () => view.element.textContent.includes('download the log'));
   assert.ok(view.element.textContent.length <= MAX_SIZE);
 });
+
+test('a line that is too costly to redraw keeps its remaining text without control characters', () => {
+  const [text] = texts(new LogDecoder().push(`${FIRST} ${'a\x01'.repeat(499)}${'\rb'.repeat(20_000)}end\n`));
+
+  assert.match(text, /^b{1000,}end$/);
+});

@@ -48,6 +48,7 @@ export class Server {
   #served = [...SERVED];
   #objects = new Map();
   #watches = new Set();
+  isBehindProxy = false;
   #version = 1;
 
   constructor() {
@@ -87,6 +88,7 @@ export class Server {
     signal?.throwIfAborted();
     if (!this.isUp) throw new TypeError('fetch failed');
     const { pathname, searchParams } = new URL(path, 'https://server');
+    if (pathname === '/icon.svg') return new Response(null, { headers: this.isBehindProxy ? { 'rk-behind-proxy': 'true' } : {} });
     const isKnown = headers.Authorization === `Bearer ${this.token}`;
     if (pathname.endsWith('/selfsubjectreviews')) return Response.json({ status: { userInfo: { username: isKnown ? this.username : 'system:anonymous' } } });
     if (!isKnown) return failure(401, 'Unauthorized');

@@ -128,3 +128,20 @@ test('an open tab shares its token and its sign-out', async () => {
   press('Sign out');
   await until('the sign-out', () => received.get('sign-out') === server.token);
 });
+
+test('a tab behind a proxy shares no token', async () => {
+  server.isBehindProxy = true;
+  await open();
+  await shows('Overview');
+
+  const received = new Set();
+  const otherTab = new BroadcastChannel('rk-session');
+  otherTab.onmessage = ({ data }) => received.add(data.token);
+  otherTab.postMessage({ type: 'request' });
+  await pass(100);
+  press('Sign out');
+  await shows('Sign in');
+  await pass(100);
+
+  assert.ok(!received.has(server.token));
+});

@@ -68,6 +68,10 @@ impl Pages {
         if let Ok(tag) = HeaderValue::from_str(tag) {
             headers.insert(header::ETAG, tag);
         }
+        // The pages of pods are not sandboxed then, so the dashboard must not offer its token to other tabs.
+        if requested.contains_key("x-forwarded-for") {
+            headers.insert("rk-behind-proxy", HeaderValue::from_static("true"));
+        }
         if takes_gzip && !is_known {
             headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
@@ -168,5 +172,13 @@ mod tests {
     fn enabled_unless_disabled() {
         let ask = |parts: &[&str]| is_enabled(&parts.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>());
         assert!(ask(&[]) && ask(&["servicelb"]) && !ask(&["servicelb", "dashboard"]));
+    }
+
+    #[test]
+    fn a_response_says_whether_the_request_came_through_a_proxy() {
+        let forwarded = [(HeaderName::from_static("x-forwarded-for"), "192.0.2.1")];
+
+        assert!(get(PREFIX, &forwarded).headers().contains_key("rk-behind-proxy"));
+        assert!(!get(PREFIX, &[]).headers().contains_key("rk-behind-proxy"));
     }
 }
