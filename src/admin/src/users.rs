@@ -39,6 +39,8 @@ const LABEL: &str = "rk.io/user";
 const OBJECT_NAME: &str = "user";
 /// The ResourceQuota that keeps the workloads of a removed user from creating pods.
 const REMOVED_QUOTA: &str = "removed-user";
+/// A pod's own grace period can be arbitrarily long.
+const MAX_GRACE_SECONDS: u32 = 30;
 const TTL_SECONDS: std::ops::RangeInclusive<u64> = 600..=365 * 24 * 3600;
 
 /// A name that is valid for a new namespace.
@@ -230,21 +232,28 @@ impl Users {
         optional(self.accounts().delete(name, &params).await).context("cannot delete the ServiceAccount")?;
         optional(Api::<RoleBinding>::namespaced(self.client.clone(), name).delete(OBJECT_NAME, &params).await)?;
 
+        if namespace.as_ref().is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none()) {
+            self.stop_pods(name).await?;
+        }
+
         if delete_data || namespace.is_none() {
             optional(Api::<Namespace>::all(self.client.clone()).delete(name, &params).await)?;
             println!("removed user {name}");
-            return Ok(());
+        } else {
+            println!("removed user {name}; to delete the data too, run: rk user remove {name} --delete-data");
         }
+        Ok(())
+    }
 
-        self.apply(&[manifests::quota_without_pods(name, REMOVED_QUOTA)]).await?;
-        // A pod's own grace period can be arbitrarily long.
-        let params = DeleteParams::default().grace_period(30);
-        let pods = Api::<Pod>::namespaced(self.client.clone(), name);
+    async fn stop_pods(&self, namespace: &str) -> anyhow::Result<()> {
+        self.apply(&[manifests::quota_without_pods(namespace, REMOVED_QUOTA)]).await?;
+
+        let pods = Api::<Pod>::namespaced(self.client.clone(), namespace);
         for pod in pods.list(&ListParams::default()).await.context("cannot list the pods")? {
+            let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds?.try_into().ok());
+            let params = DeleteParams::default().grace_period(own.unwrap_or(u32::MAX).clamp(1, MAX_GRACE_SECONDS));
             optional(pods.delete(&pod.name_any(), &params).await).context("cannot delete a pod")?;
         }
-
-        println!("removed user {name}; to delete the data too, run: rk user remove {name} --delete-data");
         Ok(())
     }
 

@@ -210,7 +210,10 @@ impl ApiServer {
 
     /// Sets the defaults and exemptions of Pod Security. Only the first call has an effect.
     #[doc(hidden)]
-    pub fn configure_pod_security(&self, configuration: crate::PodSecurityConfiguration) {
+    pub fn configure_pod_security(
+        &self,
+        configuration: crate::admission::pod_security::configuration::PodSecurityConfiguration,
+    ) {
         self.port.pod_security.get_or_init(|| configuration);
     }
 

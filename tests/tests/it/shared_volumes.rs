@@ -10,7 +10,7 @@ use rk_tests::process::check;
 use rk_tests::{Cluster, until};
 use serde_json::{Value, json};
 
-use crate::volume_consistency::{backup, exec, rk};
+use crate::volume_consistency::{backup, exec, fails_with, rk};
 
 const NEEDS: &[Need] =
     &[Need::Program("qemu-system-x86_64"), Need::Program("mkfs.ext4"), Need::Program("cc"), Need::File("/dev/net/tun")];
@@ -57,7 +57,7 @@ fn two_nodes_share_a_volume() {
     a_node_loses_access_cleanly(&a, &b, &mount_view);
     an_open_file_survives_a_restart_and_a_reboot(&cluster, &mut a);
     if rk_tests::is_long_form() {
-        the_volume_is_restored_and_moved(&cluster);
+        the_volume_is_restored_and_moved(&cluster, &b);
     }
     nothing_is_left(&cluster, &[a, b]);
 }
@@ -211,10 +211,19 @@ fn an_open_file_survives_a_restart_and_a_reboot(cluster: &Cluster, a: &mut Guest
     assert_eq!(exec(cluster, "reader", "cat y/file"), "moved");
 }
 
-fn the_volume_is_restored_and_moved(cluster: &Cluster) {
+fn the_volume_is_restored_and_moved(cluster: &Cluster, b: &GuestAgent) {
     check(&mut backup(cluster, &["create"]), None).unwrap();
     exec(cluster, "remote", "rm y/file");
-    check(&mut backup(cluster, &["restore", "latest", "--volume=default/data", "--yes"]), None).unwrap();
+    let restore = || backup(cluster, &["restore", "latest", "--volume=default/data", "--yes"]);
+
+    // The pods of a node that is not Ready can still be writing.
+    b.run("kill -STOP $(cat /run/rk.pid)");
+    wait_for(cluster, &["get", "node", "b"], "NotReady");
+    fails_with(restore(), "node b can still write");
+    b.run("kill -CONT $(cat /run/rk.pid)");
+    wait_for(cluster, &["get", "node", "b"], " Ready");
+
+    until("the volume is restored", PATIENCE, || check(&mut restore(), None));
     cluster.kubectl(|kubectl| kubectl.until(PATIENCE, &["get", "pods", "-o=name"], str::is_empty));
 
     start_pod(cluster, "reader", "b", "view");

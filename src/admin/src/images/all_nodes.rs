@@ -30,8 +30,8 @@ use tokio_util::io::{ReaderStream, SyncIoBridge};
 const PARALLEL_NODES: usize = 8;
 const BUFFER_BYTES: usize = 256 << 10;
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// For requests that transfer no layers.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+const BASE_TIMEOUT: Duration = Duration::from_secs(60);
+const MIN_BYTES_PER_SECOND: u64 = 100_000;
 
 struct Cluster {
     https: HttpsClient,
@@ -69,7 +69,7 @@ pub async fn import(kubeconfig: &Path, files: &[PathBuf]) -> anyhow::Result<()> 
 pub async fn list(kubeconfig: &Path) -> anyhow::Result<()> {
     let mut cluster = Cluster::connect(kubeconfig).await?;
     let query = async |cluster: &Cluster, node: &str| {
-        with_timeout(cluster.send::<Vec<ImageSummary>>(node, None, tokio::io::empty())).await
+        with_timeout(0, cluster.send::<Vec<ImageSummary>>(node, None, tokio::io::empty())).await
     };
 
     let mut locations = BTreeMap::<_, (u64, Vec<String>)>::new();
@@ -92,8 +92,10 @@ pub async fn list(kubeconfig: &Path) -> anyhow::Result<()> {
     cluster.report_failures("the list lacks the images of these nodes")
 }
 
-async fn with_timeout<T>(request: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::time::timeout(QUERY_TIMEOUT, Box::pin(request)).await.context("the node did not respond in time")?
+/// `bytes` is the size of the layers in the request.
+async fn with_timeout<T>(bytes: u64, request: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let timeout = BASE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+    tokio::time::timeout(timeout, Box::pin(request)).await.context("the node did not respond in time")?
 }
 
 /// The archive with only these layers. If it cannot be read, it ends early, and the node reports that.
@@ -131,15 +133,16 @@ impl Cluster {
 
         let query = async |cluster: &Self, node: &str| {
             let layers: Vec<PathBuf> =
-                with_timeout(cluster.send(node, Some("missing-layers"), pack(&archive, Vec::new()))).await?;
+                with_timeout(0, cluster.send(node, Some("missing-layers"), pack(&archive, Vec::new()))).await?;
             Ok((archive.measure(&layers)?, layers))
         };
         let missing = self.on_each_node(query).await;
 
         let counter = ByteCounter::new(missing.values().map(|((_, bytes), _)| bytes).sum());
         let upload = async |cluster: &Self, node: &str| {
-            let body = counter.count(pack(&archive, missing[node].1.clone()));
-            cluster.send::<Vec<ImageSummary>>(node, Some("import"), body).await
+            let ((_, bytes), layers) = &missing[node];
+            let body = counter.count(pack(&archive, layers.clone()));
+            with_timeout(*bytes, cluster.send::<Vec<ImageSummary>>(node, Some("import"), body)).await
         };
 
         for (node, images) in counter.show_during("sending", self.on_each_node(upload)).await {

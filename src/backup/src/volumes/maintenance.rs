@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use client::Api;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use kube::ResourceExt as _;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use objects::local_volumes::{MAINTENANCE, NODE, is_local, non_empty_value};
 use objects::pods::{is_terminal, uses_claim};
@@ -21,6 +22,8 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The annotation in which k3s's provisioner records the node.
 const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
+/// A reader in another namespace must not be able to delay the maintenance of a shared volume.
+const READER_GRACE_SECONDS: u32 = 30;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a patch is repeated after a conflict.
 const MAX_ATTEMPTS: usize = 10;
@@ -196,17 +199,24 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deletes the pods that have started with a volume under maintenance, and waits until they have stopped. Pods that
-    /// only wait for the volume stay. If the volume's own node is not Ready, it is skipped.
-    pub async fn stop_pods(&self, volume: &Volume) -> anyhow::Result<()> {
-        let is_on_all_nodes = volume.shared || self.is_exported(volume).await?;
-        for user in self.with_views(volume).await? {
-            self.stop_pods_of_claim(&user, is_on_all_nodes).await?;
+    /// Deletes the scheduled pods of a shared volume's views, whose mounts are about to become stale. They cannot write, so
+    /// nothing waits for them.
+    async fn delete_readers(&self, volume: &Volume) -> anyhow::Result<()> {
+        for view in self.with_views(volume).await?.iter().filter(|view| view.claim != volume.claim) {
+            for pod in self.pods(view).await?.iter().filter(|pod| node_of(pod).is_some()) {
+                self.delete_pod(view, &pod.name_any(), &pod.uid().unwrap_or_default(), Some(READER_GRACE_SECONDS))
+                    .await?;
+            }
         }
         Ok(())
     }
 
-    async fn stop_pods_of_claim(&self, volume: &Volume, is_on_all_nodes: bool) -> anyhow::Result<()> {
+    /// Deletes the pods that have started with a volume under maintenance, and waits until they have stopped. Pods that
+    /// only wait for the volume stay. If the volume's own node is not Ready, it is skipped.
+    pub async fn stop_pods(&self, volume: &Volume) -> anyhow::Result<()> {
+        let is_on_all_nodes = volume.shared || self.is_exported(volume).await?;
+        self.delete_readers(volume).await?;
+
         let mut nodes = BTreeSet::from([volume.node.clone()]);
         if is_on_all_nodes {
             nodes.extend(self.pods(volume).await?.iter().filter_map(node_of).map(str::to_owned));

@@ -228,6 +228,7 @@ fn volume_context(images: &Arc<ImageContext>, network: &NetworkContext) -> Arc<V
             net: network.net.clone(),
             peers: network.peer_addresses.subscribe(),
             is_supported: !network.cni_networks.has_external_primary(),
+            exports_changed: watch::Sender::default(),
         },
         transfers: Transfers::open(&config.root),
         csi: CsiManager::open(

@@ -40,6 +40,7 @@ pub(crate) struct SharedVolumes {
     pub(crate) peers: watch::Receiver<PeerAddresses>,
     /// False if a CNI plugin provides the pod network.
     pub(crate) is_supported: bool,
+    pub(crate) exports_changed: watch::Sender<()>,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -30,6 +30,7 @@ use crate::file_name::FileName;
 use crate::pods::probes::freezes::PodFreezes;
 use crate::volumes::replicated::access::image::ReplicaImage;
 use crate::volumes::replicated::access::{self, Mounted};
+use crate::volumes::shared::exports::wait_for_writers;
 use crate::volumes::{VolumeContext, mountinfo, pvc};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -404,6 +405,8 @@ impl Handler<'_> {
         self.wait_for_volume(true)?;
         let (lock, local, dir) = (self.lock()?, &self.context.local, &self.request.path);
         self.check_no_pods()?;
+        Handle::current().block_on(wait_for_writers(self.context, &self.request.volume))?;
+
         let volumes = local.volumes.list();
         let is_shared = volumes.iter().filter(|volume| path(volume).map(Path::new) == Some(dir.as_path())).count() > 1;
         if is_shared || contains_other_volumes(dir, &known_dirs(local)) {

@@ -87,6 +87,22 @@ pub(crate) fn task(context: &Arc<VolumeContext>) -> BoxFuture<'static, ()> {
     Box::pin(exporter.run())
 }
 
+/// Fails if another node can still write to the volume. Such a node may be cut off from the API server, and keep its pods.
+pub(in crate::volumes) async fn wait_for_writers(context: &VolumeContext, volume: &str) -> io::Result<()> {
+    let server = NfsServer::new(context.runtime.state_dir());
+    let deadline = Instant::now() + REVOCATION_DELAY + RETRY_DELAY;
+    let mut changes = context.shared.exports_changed.subscribe();
+
+    while let Some(node) = server.find_client(&export_name(volume, Access::ReadWrite))? {
+        if tokio::time::timeout_at(deadline, changes.changed()).await.is_err() {
+            return Err(io::Error::other(format!(
+                "node {node} can still write to the volume: start rk there, or delete its pods with --force"
+            )));
+        }
+    }
+    Ok(())
+}
+
 impl Exporter {
     async fn run(mut self) {
         let context = self.context.clone();
@@ -117,6 +133,8 @@ impl Exporter {
         }
 
         let result = if is_needed { self.apply(&desired).await } else { self.remove().await };
+        self.context.shared.exports_changed.send_replace(());
+
         let mut problems = desired.problems.clone();
         match &result {
             Ok(failures) => problems.extend(failures.clone()),

@@ -158,6 +158,17 @@ impl NfsServer {
         })
     }
 
+    /// A node to which something is exported under this name.
+    pub(super) fn find_client(&self, name: &str) -> io::Result<Option<String>> {
+        let points = mountinfo::mounts_below(&self.roots())?;
+        let root = points
+            .iter()
+            .find(|point| **point != self.roots() && point.ends_with(name))
+            .and_then(|point| point.parent());
+
+        Ok(root.and_then(Path::file_name).map(|client| client.to_string_lossy().into_owned()))
+    }
+
     /// Stops the server, and removes its mounts.
     pub(super) fn remove(&self) -> io::Result<()> {
         if !self.directory.exists() {
