@@ -119,10 +119,10 @@ impl NfsServer {
 
             let set = |name: &str, value: &str| write_line(&Path::new("/").join(name), value);
             if fs::read_to_string("/portlist")?.trim().is_empty() {
+                set("nfsv4gracetime", GRACE_SECONDS)?;
                 set("versions", "-2 -3 +4 -4.0 +4.1 +4.2")?;
                 set("portlist", &format!("tcp {}", net::nfs_access::PORT))?;
             }
-            set("nfsv4gracetime", GRACE_SECONDS)?;
             set("threads", &THREADS.to_string())
         })
     }
