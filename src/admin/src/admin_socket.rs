@@ -209,7 +209,7 @@ async fn pull(images: Images, body: Incoming) -> anyhow::Result<Vec<ImageRecord>
     let PullRequest { image, credentials } = serde_json::from_slice(&body.to_bytes())?;
     let name: ImageRef = image.parse()?;
     let auth = credentials.as_deref().map_or(Ok(Auth::Anonymous), parse_pair)?;
-    Ok(vec![images.pull(&name, &auth, |_| ()).await?])
+    Ok(vec![crate::images::pull_image_or_artifact(&images, &name, &auth).await?])
 }
 
 async fn end(runtime: &Runtime, body: Incoming) -> anyhow::Result<Vec<u8>> {

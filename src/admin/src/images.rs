@@ -13,11 +13,12 @@ pub(crate) use runtime::images::decimal_size as human_size;
 
 use crate::admin_socket::AdminClient;
 use anyhow::Context;
+use futures::FutureExt as _;
 use host::registries;
 use host::terminal::format_table;
 use progress_bar::{ByteCounter, show_during};
-use runtime::images::{RegistriesConfig, open_archive};
-use runtime::{Auth, ImageRecord, ImageRef, Images, Runtime, RuntimeConfig};
+use runtime::images::{ImageUse, RegistriesConfig, Requester, open_archive};
+use runtime::{Auth, ImageError, ImageRecord, ImageRef, Images, Runtime, RuntimeConfig};
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::Read;
@@ -121,11 +122,30 @@ pub async fn pull(store: &StoreOptions, image: String, creds: Option<String>) ->
             let name: ImageRef = image.parse()?;
             let auth = creds.as_deref().map_or(Ok(Auth::Anonymous), registries::parse_pair)?;
             let status = || async { runtime.images().pull_status(&name, &[]) };
-            vec![show_during("pulling", Box::pin(runtime.images().pull(&name, &auth, |_| ())), status).await?]
+            vec![
+                show_during("pulling", Box::pin(pull_image_or_artifact(runtime.images(), &name, &auth)), status)
+                    .await?,
+            ]
         }
     };
     records.iter().for_each(|record| println!("{}", record.id));
     Ok(())
+}
+
+/// An artifact is not a valid image, but an administrator can pull it in advance for image volumes.
+pub(crate) async fn pull_image_or_artifact(
+    images: &Images,
+    name: &ImageRef,
+    auth: &Auth,
+) -> Result<ImageRecord, ImageError> {
+    // The errors of mirrors are available only as text.
+    let result = images.pull(name, auth, |_| ()).boxed().await;
+    if !result.as_ref().is_err_and(|error| error.to_string().contains("but its config lists 0")) {
+        return result;
+    }
+
+    let requester = Requester { marks: &[], may_use: &|_| false, usage: ImageUse::Volume };
+    images.pull_as(requester, name, auth).boxed().await
 }
 
 async fn open_as_root(store: &StoreOptions) -> anyhow::Result<StoreAccess> {

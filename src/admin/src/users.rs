@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ResourceQuota, ServiceAcc
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::api::{DeleteParams, ListParams};
+use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Client, ResourceExt as _};
 use membership::kubeconfig;
 use objects::quantity::Quantity;
@@ -38,7 +38,7 @@ const LABEL: &str = "rk.io/user";
 /// The name of the RoleBinding, ResourceQuota, LimitRange and NetworkPolicy.
 const OBJECT_NAME: &str = "user";
 /// The ResourceQuota that keeps the workloads of a removed user from creating pods.
-const REMOVED_QUOTA: &str = "removed-user";
+pub(crate) const REMOVED_QUOTA: &str = "removed-user";
 /// A pod's own grace period can be arbitrarily long.
 const MAX_GRACE_SECONDS: u32 = 30;
 const TTL_SECONDS: std::ops::RangeInclusive<u64> = 600..=365 * 24 * 3600;
@@ -122,6 +122,7 @@ impl Users {
             let namespace = self.namespace(name).await?;
             let level = namespace.as_ref().and_then(|own| own.labels().get("pod-security.kubernetes.io/enforce"));
             let quota = options.quota.apply(self.quota(&name.0).await?, &gpu_resources)?;
+            self.check_quota(&quota).await?;
             plans.push((
                 name,
                 manifests::user_objects(name, &quota, level.map_or("baseline", String::as_str), &options.datasets),
@@ -292,6 +293,18 @@ impl Users {
         let resources = nodes.into_iter().filter_map(|node| node.status?.capacity).flat_map(BTreeMap::into_keys);
 
         Ok(resources.filter(|name| is_gpu(name)).collect())
+    }
+
+    /// Lets the API server validate the names of the resources.
+    async fn check_quota(&self, hard: &Amounts) -> anyhow::Result<()> {
+        let mut quota = ResourceQuota::default();
+        quota.metadata.generate_name = Some(format!("{OBJECT_NAME}-"));
+        quota.spec.get_or_insert_default().hard =
+            Some(hard.iter().map(|(key, amount)| (key.clone(), amount.to_wire())).collect());
+
+        let params = PostParams { dry_run: true, ..PostParams::default() };
+        let result = self.quotas("default").create(&params, &quota).await;
+        result.map(drop).map_err(|error| anyhow::anyhow!("cannot set the quota: {}", client::format_error(&error)))
     }
 
     async fn check_datasets(&self, names: &[String]) -> anyhow::Result<()> {

@@ -1,4 +1,5 @@
 //! A lab's cluster: users with quotas, a data set, images on all nodes, models as image volumes, and GPU time.
+#![expect(clippy::unwrap_used, reason = "a failed step of the setup ends the test")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -114,6 +115,7 @@ fn add_users(cluster: &Cluster) {
     cluster.kubectl(|kubectl| kubectl.ok(&["create", "namespace", "taken"]));
     fails_with(rk(cluster, &["user", "add", "one", "taken"]), "does not belong to a user");
     fails_with(rk(cluster, &["user", "remove", "taken", "--delete-data"]), "does not belong to a user");
+    fails_with(rk(cluster, &["user", "add", "one", "--quota=pod=3"]), "pod");
     assert_eq!(run(cluster, &["user", "ls", "-o=json"]).trim(), "[]");
 
     run(cluster, &["user", "add", "one", "two", "--gpus=1", "--memory=1Gi", "--dataset=dataset"]);
@@ -239,7 +241,9 @@ fn images_and_models_reach_all_nodes() {
     ["server", "agent"].iter().for_each(|node| cluster.node_ready(node));
 
     each_node_gets_only_its_missing_layers(&cluster);
+    let mut pull = rk(&cluster, &["images", "pull", "models.test/model:artifact", "--state-dir"]);
     cluster.kubectl(artifacts_and_foreign_images_are_only_volumes);
+    check(pull.arg(cluster.server.folder.join("run")), None).unwrap();
 
     cluster.agents[0].stop(Signal::SIGTERM);
     let archive = cluster.server.folder.join("old.tar");

@@ -1,6 +1,7 @@
 //! A shared volume on two agents in guests, whose kernel has NFS. The volume is on node `a`.
 //!
 //! Everything is in one test, because an emulated machine starts slowly.
+#![expect(clippy::unwrap_used, reason = "a failed step of the setup ends the test")]
 
 use std::process::Command;
 

@@ -63,7 +63,7 @@ pub async fn import(kubeconfig: &Path, files: &[PathBuf]) -> anyhow::Result<()> 
         }
     }
 
-    cluster.report_failures("these nodes did not import all images; run the command again when they can")
+    cluster.report_failures("these nodes did not import all images")
 }
 
 pub async fn list(kubeconfig: &Path) -> anyhow::Result<()> {

@@ -193,6 +193,11 @@ fn unscheduled(status: &PodStatus) -> Option<&str> {
         .map(|it| it.message.as_deref().unwrap_or("no suitable node"))
 }
 
+/// The message can be about one of the container's image volumes.
+fn failed_image<'a>(container: &'a ContainerStatus, message: &'a str) -> &'a str {
+    message.split_once("image \"").and_then(|(_, rest)| rest.split('"').next()).unwrap_or(&container.image)
+}
+
 /// A waiting reason that will not resolve by itself.
 fn stuck(container: &ContainerStatus, place: &PodName) -> Option<Finding> {
     let waiting = container.state.as_ref()?.waiting.as_ref()?;
@@ -200,7 +205,7 @@ fn stuck(container: &ContainerStatus, place: &PodName) -> Option<Finding> {
     let name = &container.name;
     match waiting.reason.as_deref()? {
         "ImagePullBackOff" | "ErrImagePull" | "ErrImageNeverPull" | "InvalidImageName" => Some(Finding::new(
-            format!("{}: cannot pull image {}: {message}", place.title, container.image),
+            format!("{}: cannot pull image {}: {message}", place.title, failed_image(container, message)),
             image_pull_advice(message).to_owned(),
         )),
         "CrashLoopBackOff" => {
@@ -355,6 +360,9 @@ mod tests {
                 .unwrap()
                 .contains("cannot pull image i: no such tag")
         );
+        let volume =
+            container(&json!({"waiting": {"reason": "ErrImagePull", "message": "failed to pull image \"m\""}}));
+        assert!(told(json!({"phase": "Pending", "containerStatuses": [volume]})).unwrap().contains("pull image m:"));
         let alone = json!([{"type": "PodScheduled", "status": "False", "message": "0/1 nodes are available"}]);
         assert!(
             told(json!({"phase": "Pending", "conditions": alone})).unwrap().contains("cannot be scheduled: 0/1 nodes")

@@ -32,7 +32,7 @@ pub(super) async fn failing(api: &Requests) -> Check {
     let lookups = round_robin(newest(&events, workload_key)).map(|((kind, namespace, name), event)| async move {
         let [kind, group, plural] = KINDS[kind];
         let object = api.optional::<Value>(&format!("/{group}/namespaces/{namespace}/{plural}/{name}")).await?;
-        let is_failing = object.is_some_and(|object| lacks_pods(kind, &object));
+        let is_failing = object.is_some_and(|object| lacks_pods(kind, &object)) && !is_of_removed_user(message(event));
         Ok::<_, Failure>(is_failing.then(|| finding(&kind.to_lowercase(), [namespace, name], message(event))))
     });
     for result in futures::stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect::<Vec<_>>().await {
@@ -76,8 +76,14 @@ pub(super) fn condition<'o>(object: &'o Value, kind: &str) -> Option<&'o Value> 
     conditions.find(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
+/// `rk user remove` stops a user's workloads on purpose.
+fn is_of_removed_user(message: &str) -> bool {
+    message.contains(&format!("exceeded quota: {},", crate::users::REMOVED_QUOTA))
+}
+
 fn deployment_finding(deployment: &Value) -> Option<Finding> {
-    let failure = condition(deployment, "ReplicaFailure")?;
+    let failure =
+        condition(deployment, "ReplicaFailure").filter(|failure| !is_of_removed_user(text(&failure["message"])))?;
     let meta = &deployment["metadata"];
     Some(finding("deployment", [text(&meta["namespace"]), text(&meta["name"])], text(&failure["message"])))
 }
@@ -147,6 +153,7 @@ mod tests {
         assert_eq!(full.what, "deployment shop/web cannot create pods: pods \"web-1\" is forbidden: exceeded quota: q");
         assert_eq!(full.next, "rk kubectl -n shop describe quota");
         assert!(told("True", "serviceaccount \"a\" not found").unwrap().next.ends_with("describe deployment web"));
+        assert!(told("True", "exceeded quota: removed-user, requested: pods=1").is_none());
         assert!(told("False", "").is_none() && deployment_finding(&json!({"status": {}})).is_none());
     }
 

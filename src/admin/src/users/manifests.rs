@@ -76,6 +76,9 @@ fn parse_amount(key: &str, text: &str) -> anyhow::Result<Quantity> {
     let amount =
         amount.with_context(|| format!("{text:?} is not a valid quota for {key}: write it like 4, 500m or 16Gi"))?;
 
+    ensure!(!is_gpu(key), "a quota for {key} has no effect: use --gpus, or requests.{key}");
+    ensure!(!(key.ends_with("cpu") && text.ends_with('i')), "the quota for {key} is a number of cores, not {text}");
+
     let is_size = key.ends_with("memory") || key.ends_with("storage");
     ensure!(
         !is_size || amount.is_zero() || amount.value() >= MIN_BYTES,
@@ -206,9 +209,11 @@ mod tests {
     }
 
     #[test]
-    fn a_size_needs_a_valid_unit() {
+    fn a_mistyped_quota_is_an_error() {
         for text in ["16", "512m", "16GB", "-1Gi", ""] {
             assert!(parse_amount("limits.memory", text).is_err(), "{text}");
         }
+        assert!(parse_amount("requests.cpu", "2Gi").is_err());
+        assert!(parse_amount("nvidia.com/gpu", "3").is_err());
     }
 }

@@ -149,6 +149,7 @@ impl ServerConfig {
         self.node.as_mut().map_or(Ok(()), |node| node.select_address(&self.network))
     }
 
+    #[expect(clippy::too_many_lines, reason = "it names every flag, so that none can be forgotten")]
     pub(crate) fn resolve(args: ServerArgs) -> anyhow::Result<Self> {
         let backups = crate::cli::backups::schedule(&args)?;
         let ServerArgs {

@@ -101,12 +101,7 @@ impl Server {
         let mut api = api_config(config, port, &store, &ca, &signing_key, serving.clone(), &dialer)?;
         api.limits.crowd = Some(crowd.handle());
         let api = ApiServer::encrypting(api, encryption).context("cannot start the API server")?;
-        api.set_annotation_warnings(ingress::warnings::annotation_warnings);
-        api.configure_pod_security(config.component_files.pod_security.clone());
-        auth_config::start(&config.sign_in, &api)?;
-        if !addons::is_enabled(&config.disable, addons::METRICS_SERVER) {
-            api.omit_metrics_api_services();
-        }
+        configure_api(&api, config)?;
         let observer = User::new("system:rk:informers", &["system:masters".to_owned()]);
         let node_threads = SecondaryRuntime::start("rk-node").context("cannot start the node's threads")?;
         let informers = Informers::on(node_threads.handle(), client::in_process(api.service_for(observer)));
@@ -237,4 +232,15 @@ fn cluster_keys(
     let (store, ca, authority) = (store.clone(), ca.clone(), authority.clone());
     let record = SealedRecord { store, ca, authority, key: KEYS_RECORD, purpose: encryption::PURPOSE };
     ClusterKeys::new(record, credentials.clone(), config.data_dir.clone(), config.encryption.clone())
+}
+
+fn configure_api(api: &ApiServer, config: &ServerConfig) -> anyhow::Result<()> {
+    api.set_annotation_warnings(ingress::warnings::annotation_warnings);
+    api.configure_pod_security(config.component_files.pod_security.clone());
+    auth_config::start(&config.sign_in, api)?;
+    if !addons::is_enabled(&config.disable, addons::METRICS_SERVER) {
+        api.omit_metrics_api_services();
+    }
+
+    Ok(())
 }
