@@ -43,6 +43,11 @@ pub(crate) fn source_rule(cluster_cidr: IpNet, pod_cidr: IpNet) -> Rule {
     Rule::new(matches, Action::TranslateSource(proxy_source_address(pod_cidr)))
 }
 
+/// A pod's `nfs` volume could otherwise name a Service that translates port 2049 to this one.
+pub(crate) fn output_rule(cluster_cidr: IpNet) -> Rule {
+    Rule::new([TO_PORT, Match::DestinationTranslated, Match::Destination(cluster_cidr)], Action::Reject)
+}
+
 /// Without a server, this rule keeps Services and host ports from receiving the clients' connections.
 pub(crate) fn frontend_rule(pod_cidr: IpNet, access: Option<&NfsAccess>) -> Rule {
     let gateway: IpAddr = match pod_cidr.network() {

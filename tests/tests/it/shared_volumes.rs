@@ -159,6 +159,7 @@ fn pods_cannot_reach_the_server(cluster: &Cluster, a: &GuestAgent, b: &GuestAgen
     let gateway = b.run("awk -F: '/ nfs4 /{print $1; exit}' /proc/mounts");
     let own = a.run("nsenter -n/run/rk/nfs/netns ip -4 -o addr show eth0 | awk -F'[ /]+' '{print $4}'");
 
+    a_service_does_not_lead_to_the_server(cluster, b, gateway.trim());
     for address in [gateway, own] {
         let connect = format!("nc -w 10 {} 249 -e true 2>&1 && printf connected || true", address.trim());
         assert_eq!(b.run(&connect), "connected");
@@ -167,6 +168,20 @@ fn pods_cannot_reach_the_server(cluster: &Cluster, a: &GuestAgent, b: &GuestAgen
             assert!(output.starts_with("nc: "), "{pod} to {address}: {output}");
         }
     }
+}
+
+/// The node itself connects for a pod's `nfs` volume. The DNS port shows that the node has the Service's rules.
+fn a_service_does_not_lead_to_the_server(cluster: &Cluster, b: &GuestAgent, gateway: &str) {
+    let ports = |nfs| json!([{"name": "nfs", "port": nfs}, {"name": "dns", "port": 253}]);
+    let metadata = json!({"name": "detour", "labels": {"kubernetes.io/service-name": "detour"}});
+    let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata,
+        "spec": {"clusterIP": "10.43.0.49", "ports": ports(2049)}});
+    let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata,
+        "addressType": "IPv4", "endpoints": [{"addresses": [gateway]}], "ports": ports(249)});
+    cluster.kubectl(|kubectl| kubectl.ok_with(&["create", "-f", "-"], &format!("{service}\n{slice}")));
+
+    wait_for_output(b, "nc -w 10 10.43.0.49 253 -e true && echo connected", "connected");
+    assert!(b.run("nc -w 10 10.43.0.49 2049 -e true").starts_with("nc: "));
 }
 
 fn root_cannot_ignore_the_quota(cluster: &Cluster) {

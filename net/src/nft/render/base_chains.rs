@@ -91,7 +91,9 @@ pub(super) fn add_base_chains<A: Address>(inputs: &Inputs<A>, out: &mut Ruleset)
         .chain([unserved.clone(), to_cluster_ip.clone()])
         .collect();
     base("filter-forward", ChainKind::Filter(Hook::Forward, REJECT_PRIORITY), forward);
-    base("filter-output", ChainKind::Filter(Hook::Output, REJECT_PRIORITY), vec![established, unserved, to_cluster_ip]);
+    let output =
+        [established, unserved, to_cluster_ip].into_iter().chain(pods.map(|_| nfs_access::output_rule(cluster)));
+    base("filter-output", ChainKind::Filter(Hook::Output, REJECT_PRIORITY), output.collect());
 
     let hairpin = [Match::DestinationTranslated, Match::InSet(Fields::SourceDestination, SetName::Hairpin)];
     // Other programs' marks, such as wg-quick's, may have the same bit.
