@@ -74,7 +74,8 @@ function quotaLimits(quotas) {
     if (spec.scopes?.length || spec.scopeSelector) continue;
 
     for (const [key, value] of Object.entries(spec.hard ?? {})) {
-      const resource = key.replace(/^requests\./, '');
+      // A quota on limits also bounds the requests.
+      const resource = key.replace(/^requests\.|^limits\.(?=(cpu|memory)$)/, '');
       limits.set(resource, Math.min(limits.get(resource) ?? Infinity, quantity(value)));
     }
   }

@@ -21,7 +21,7 @@ beforeEach(() => {
   server.put('persistentvolumeclaims', 'data', 'Bound', 'ada', { spec: { resources: { requests: { storage: '5Gi' } } } });
 
   const hard = { 'requests.cpu': '8', 'requests.nvidia.com/gpu': '3', 'requests.storage': '20Gi' };
-  server.put('resourcequotas', 'smaller', '', 'ada', { spec: { hard: { cpu: '4' } } });
+  server.put('resourcequotas', 'smaller', '', 'ada', { spec: { hard: { 'limits.cpu': '4' } } });
   server.put('resourcequotas', 'user', '', 'ada', { spec: { hard }, status: { used: { 'requests.cpu': '2' } } });
   server.put('resourcequotas', 'scoped', '', 'ada', { spec: { hard: { cpu: '1' }, scopes: ['Terminating'] } });
   server.put('resourcequotas', 'selected', '', 'ada', { spec: { hard: { cpu: '1' }, scopeSelector: {} } });

@@ -241,9 +241,12 @@ fn images_and_models_reach_all_nodes() {
     ["server", "agent"].iter().for_each(|node| cluster.node_ready(node));
 
     each_node_gets_only_its_missing_layers(&cluster);
-    let mut pull = rk(&cluster, &["images", "pull", "models.test/model:artifact", "--state-dir"]);
     cluster.kubectl(artifacts_and_foreign_images_are_only_volumes);
-    check(pull.arg(cluster.server.folder.join("run")), None).unwrap();
+
+    for arguments in [&["images", "pull", "models.test/model:artifact"][..], &["images", "ls"]] {
+        let mut local = rk(&cluster, arguments);
+        check(local.env("KUBECONFIG", "").env("RK_STATE_DIR", cluster.server.folder.join("run")), None).unwrap();
+    }
 
     cluster.agents[0].stop(Signal::SIGTERM);
     let archive = cluster.server.folder.join("old.tar");

@@ -1,6 +1,7 @@
 //! Flags of `rk images`.
 
 use crate::config;
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -31,6 +32,8 @@ pub(crate) struct ImagesArgs {
 
 #[derive(Debug, Args)]
 #[command(mut_arg("context", |flag| flag.requires("all_nodes")))]
+// An empty KUBECONFIG must not fail the commands for this node.
+#[command(mut_arg("kubeconfig", |flag| flag.value_parser(OsStringValueParser::new().map(PathBuf::from))))]
 pub(crate) struct NodeSelection {
     /// Use all nodes of the cluster, through the API server, instead of this node
     #[arg(long)]
