@@ -88,6 +88,11 @@ async fn lost_device_stays_unhealthy_until_it_returns() {
 #[tokio::test]
 async fn hot_plug_triggers_rescan_but_device_use_does_not() {
     let machine = Machine::new("gpus 1\n");
+    // The first scan would create these nodes, which triggers another scan.
+    for node in ["dev/nvidia-uvm", "dev/nvidia-uvm-tools"] {
+        fs::write(machine.path(node), "").unwrap();
+    }
+
     let gpus = Gpus::watch(machine.settings());
     when(&gpus, |now| healthy(now, GPU) == [true]).await;
     let _events = machine.events().await;
